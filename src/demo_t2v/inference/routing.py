@@ -42,49 +42,56 @@ def prepare_workload(
     allow_variants: bool = False,
 ) -> Workload:
     """Call `Workload.prepare`, first choosing the model and prompts if no model is set."""
-    return prepare_workloads([(config, jobs)], overwrite, loaded, allow_variants)[0]
+    has_model = "model" in config.model_fields_set
+    model = None if has_model else choose_model_for_requests([(config, jobs)])
+    routed = route_request(model, config, jobs)
+    work = Workload.prepare(*routed, overwrite, loaded, allow_variants, is_routed=not has_model)
+    report_routing(model, [(config, work)])
+    return work
 
 
-def prepare_workloads(
-    requests: Sequence[tuple[InferenceConfig, Sequence[Job]]],
-    overwrite: bool = False,
-    loaded: dict[str, Runner] | None = None,
-    allow_variants: bool = False,
-) -> list[Workload]:
-    """Prepare several (config, jobs) requests. If they set no model, choose one for all."""
+def route_request(
+    model: ModelChoice | None, config: InferenceConfig, jobs: Sequence[Job]
+) -> tuple[InferenceConfig, Sequence[Job]]:
+    """Adapt a request to the model that was chosen for it, if any."""
+    if model is None:
+        return config, jobs
+    substitute = cache(partial(substitute_prompt, model.name, config=config))
+    pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
+    replaced = [job.with_substitute(new.prompt, new.motion) for job, new in pairs]
+    return config.model_copy(update={"model": get_built_in_model_option(model.name)}), replaced
+
+
+def report_routing(
+    model: ModelChoice | None, workloads: Sequence[tuple[InferenceConfig, Workload]]
+) -> None:
+    """Log the chosen model, if any, and how the missing videos will differ from their prompts."""
     substitutes: dict[Hashable, SubstitutePrompts] = {}
-    if all("model" in config.model_fields_set for config, _ in requests):
-        workloads = [
-            Workload.prepare(*item, overwrite, loaded, allow_variants) for item in requests
-        ]
-        for work in workloads:  # `speed` can add an adverb
+    for config, work in workloads:
+        if model is None:  # `speed` can still add an adverb
             substitutes |= _describe_missing_videos(work)
-        if workloads[0].coordinator.is_main:
-            _log_substitutes(substitutes.values())
-        notes = [
-            note
-            for (config, _), work in zip(requests, workloads, strict=True)
-            for text in dict.fromkeys(job.prompt for job in work.missing if config.lora is None)
-            if (note := describe_limits(config.model, text))
-        ]
-        for note in [*notes, OTHER_MODELS_HINT] if notes else ():
-            warn_once(note)
-        return workloads
-    model = choose_model_for_requests(requests)
-    workloads = []
-    for config, jobs in requests:
-        substitute = cache(partial(substitute_prompt, model.name, config=config))
-        pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
-        replaced = [job.with_substitute(new.prompt, new.motion) for job, new in pairs]
-        routed = config.model_copy(update={"model": get_built_in_model_option(model.name)})
-        work = Workload.prepare(routed, replaced, overwrite, loaded, allow_variants, is_routed=True)
-        workloads.append(work)
-        substitutes |= _describe_missing_videos(work, substitute)
-    if substitutes and workloads[0].coordinator.is_main:
-        if model.reason:
+        else:
+            substitute = partial(substitute_prompt, model.name, config=config)
+            substitutes |= _describe_missing_videos(work, substitute)
+    if substitutes and workloads[0][1].coordinator.is_main:
+        if model and model.reason:
             (_log.warning if model.is_compromise else inform)(model.reason)
         _log_substitutes(substitutes.values())
-    return workloads
+    if model is None:
+        _warn_about_limits(workloads)
+
+
+def _warn_about_limits(workloads: Sequence[tuple[InferenceConfig, Workload]]) -> None:
+    """Name the parts of the prompts that a built-in model, chosen by the user, cannot show."""
+    notes = [
+        note
+        for config, work in workloads
+        for text in dict.fromkeys(job.prompt for job in work.missing if config.lora is None)
+        if (note := describe_limits(config.model, text))
+    ]
+    if notes:
+        for note in (*notes, OTHER_MODELS_HINT):
+            warn_once(note)
 
 
 def choose_model_for_requests(

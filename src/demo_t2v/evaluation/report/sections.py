@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.evaluation.metrics import AMONG_REFERENCES
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import (
     PairedTestResult,
@@ -28,14 +30,21 @@ from demo_t2v.evaluation.report.comparable import (
     merge_comparable_results,
     were_read_differently,
 )
-from demo_t2v.evaluation.report.metric_names import separate_flow_versions, unify_extractor_names
+from demo_t2v.evaluation.report.metric_names import (
+    separate_flow_versions,
+    separate_motion_references,
+    unify_extractor_names,
+)
 from demo_t2v.evaluation.report.published import quote_paper
 from demo_t2v.evaluation.report.setting_notes import describe_models, describe_setting_differences
 from demo_t2v.evaluation.results import (
     EvaluationResults,
+    MetricResult,
     group_notes_by_text,
     read_results,
+    sort_rows,
 )
+from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
     REAL_CLIPS,
@@ -45,6 +54,8 @@ from demo_t2v.evaluation.synthetic.score import (
 
 ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
 """Arrows appended to metric names to show whether higher or lower is better."""
+_TARGET_DECIMALS: Final = 4
+"""Smaller differences in the references' similarity are rounding errors."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +64,7 @@ class Section:
 
     title: str
     columns: Sequence[EvaluationResults]
-    """The results in each column. Results quoted from a publication have no per-video values."""
+    """The results in each column. The references and quoted results have no per-video values."""
     tests: Sequence[tuple[str, str, PairedTestResult]]
     """A (metric, `A minus B` label, test result) tuple for each tested pair of columns."""
     notes: Sequence[str]
@@ -93,7 +104,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
                 f"{file} was passed more than once. Pass each result file only once."
             )
     found = [(file, item) for file in files for item in read_results_or_scores(file)]
-    found = unify_extractor_names(separate_flow_versions(found))
+    found = unify_extractor_names(separate_flow_versions(separate_motion_references(found)))
     found = [(file, hide_local_paths(item)) for file, item in found]
     check_real_clips(found)
     scores = merge_comparable_results(
@@ -158,7 +169,10 @@ def read_results_or_scores(file: Path) -> list[EvaluationResults]:
         report = read_report(file)
         versions = report.versions if report.seed is None else {}  # only --videos reads files
         return [replace(subject.to_results(), versions=versions) for subject in report.subjects]
-    return [read_results(file)]
+    results = read_results(file)
+    paths = [Path(row.get("name", "")) for row in results.videos]
+    is_alphabetical = all(path.name for path in paths) and paths == sort_paths(paths)
+    return [sort_rows(results) if is_alphabetical else results]  # else it is the prompts' order
 
 
 def match_videos_across_results(
@@ -218,7 +232,28 @@ def _build_section(
     quoted, quote_notes = quote_paper(results, benchmark or protocol, is_requested=bool(benchmark))
     notes += quote_notes
     title = f"{title}: {protocol}" if protocol else title
-    return Section(title, [*results, *quoted], tests, notes, mismatches)
+    columns = [*results, *_build_reference_columns(results), *quoted]
+    return Section(title, columns, tests, notes, mismatches)
+
+
+def _build_reference_columns(results: Sequence[Column]) -> list[EvaluationResults]:
+    """Return a column for each value of the references' motion similarity to each other.
+
+    The value depends on the references, and on the length and size of the videos. If there are
+    several, each is named after the first column that it applies to.
+    """
+    subjects: dict[tuple[str, float], str] = {}
+    for item in results:
+        for name, estimate in item.estimates.items():
+            if AMONG_REFERENCES in estimate.extra:
+                target = round(estimate.extra[AMONG_REFERENCES], _TARGET_DECIMALS)
+                subjects.setdefault((name, target), item.subject)
+    columns = []
+    for (name, target), subject in subjects.items():
+        label = AMONG_REFERENCES if len(subjects) == 1 else f"{AMONG_REFERENCES} for {subject}"
+        metric = MetricResult(name, Estimate(target, None, 0), {})
+        columns.append(EvaluationResults(label, "", {}, [metric], [], {}))
+    return columns
 
 
 def _collect_paired_values(

@@ -1,0 +1,82 @@
+"""The results of `demo-t2v compare`: the side-by-side video, figure, scores and report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from demo_t2v.cli.scoring import print_scores
+from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.core.devices import free_memory
+from demo_t2v.inference.comparison import Comparison
+from demo_t2v.inference.workload import Workload
+from demo_t2v.weights.run_snapshots import find_run
+
+if TYPE_CHECKING:
+    from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
+    from demo_t2v.evaluation.folder_scores import FolderScorer
+
+_SIZE_REMEDY: Final = "Add --resolution PIXELS to score all columns at one size and frame rate."
+
+
+def make_scorer(
+    workloads: Sequence[Workload],
+    networks: FeatureExtractorConfig,
+    real: Path | None,
+    resolution: int | None,
+    run: Path | None,
+) -> FolderScorer:
+    """Create the scorer, and check it while no time has been spent on generation."""
+    from demo_t2v.data.video import ClipSamplingConfig
+    from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
+    from demo_t2v.evaluation.run_clips import find_run_references
+
+    configs = [work.config for work in workloads]
+    frames, sampling = min(config.num_frames for config in configs), None
+    if resolution is not None:  # the longest clip that every column contains
+        fps = min(config.fps for config in configs)
+        frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
+        sampling = ClipSamplingConfig(frames, fps, resolution)
+    references = None
+    if run is not None and real is None:
+        references = find_run_references(find_run(run))
+    scorer = FolderScorer(networks, configs[0].device, real, sampling, references)
+    if any(work.missing for work in workloads):
+        scorer.check(frames)
+    return scorer
+
+
+def write_results(
+    comparison: Comparison, workloads: Sequence[Workload], folder: Path, scorer: FolderScorer
+) -> None:
+    """Write the side-by-side video, the figure, the scores and the report."""
+    from demo_t2v.data.folder import FIGURE_NAME, SIDE_BY_SIDE_NAME
+    from demo_t2v.evaluation.folder_scores import LabeledFolder, score_folders
+    from demo_t2v.evaluation.report.files import replace_report_file
+    from demo_t2v.visualization.comparison import (
+        ComparedColumn,
+        write_comparison_figure,
+        write_comparison_video,
+    )
+
+    workloads[0].loaded.clear()  # the metric networks may need the memory
+    free_memory()
+    jobs = [*workloads[0].list_files()]
+    columns = [
+        ComparedColumn(column.label, [*work.list_files().values()], work.config.fps)
+        for column, work in zip(comparison.columns, workloads, strict=True)
+    ]
+    video, figure = folder / SIDE_BY_SIDE_NAME, folder / FIGURE_NAME
+    with progress_bar("tiling the videos", None), replace_report_file(video) as new:
+        write_comparison_video(jobs, columns, new)
+    with progress_bar("drawing the figure", None), replace_report_file(figure) as new:
+        write_comparison_figure(jobs, columns, new)
+    folders = [
+        LabeledFolder(column.label, work.folder.path, [file.name for file in column.files])
+        for column, work in zip(columns, workloads, strict=True)
+    ]
+    with progress_bar("scoring", None):
+        scores = score_folders(folders, folder, scorer, _SIZE_REMEDY)
+    print_scores(replace(scores, files=[folder / "report.html", video, figure]))
