@@ -22,9 +22,19 @@ def create_page(session, saving=None):
 def submit(page, tab="generate", prompt="a car falls", motion="", http=HTTP, **options):
     """Submit a tab, wait until the request ends and return the HTML of the status."""
     values = page.session.limits.get_initial_values(**{"num_inference_steps": 1} | options)
-    *_, shown = page.requests.run(tab, http, KEY, "", None, prompt, motion, *values)
+    page.requests.get_visitor(http, KEY, is_expected=False)
+    shown = page.requests.submit(tab, http, KEY, None, prompt, motion, *values)
+    if ticket := shown[page.layout.ticket]:
+        *_, shown = page.requests.run(http, KEY, ticket)
     assert not shown[page.layout.results.stop]["visible"]
     return shown[page.layout.results.status]
+
+
+def find_submit_events(config):
+    """Return the Generate button's two events in an app's config: validation, then the queue."""
+    events = {event["id"]: event for event in config["dependencies"]}
+    queued = next(event for event in events.values() if event["backend_fn"] and event["queue"])
+    return events[events[queued["trigger_after"]]["trigger_after"]], queued
 
 
 def load_result(page, result):

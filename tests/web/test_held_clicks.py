@@ -79,7 +79,7 @@ def submit(visitor, action=None):
     visitor.page.wait_for_function(
         """before => {
             const { revision, busy } = document.querySelector('#status [data-revision]').dataset;
-            return revision > before + 1 && busy === undefined;
+            return revision > before && busy === undefined;
         }""",
         arg=before,
     )

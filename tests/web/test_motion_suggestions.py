@@ -7,7 +7,8 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.synthetic.default_model import ModelChoice, route_prompt
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.web.examples import get_example_grid, get_example_prompts
-from demo_t2v.web.motion_suggestions import remove_competing_action, suggest_motions
+from demo_t2v.web.motion_suggestions import remove_competing_actions, suggest_motions
+from demo_t2v.web.request import GenerationRequest
 from demo_t2v.weights.model_folder import BUILT_IN
 
 TIGER = "a tiger runs to the left in the forest"
@@ -42,10 +43,37 @@ def test_custom_models_get_motions_from_their_vocabulary():
     assert "it rises" in suggest_motions("models/demo", TIGER)
 
 
-def test_only_toys_needs_a_prompt_without_an_action():
-    assert remove_competing_action("toys", TIGER) == "a tiger in the forest"
-    assert remove_competing_action("toys", "the cute tiger") == "the cute tiger"
-    assert remove_competing_action("tiny", TIGER) == TIGER
+def remove_actions(prompt, motion, tab="decompose", model="toys", lora=None, **options):
+    request = GenerationRequest(tab, prompt, motion, {"fps": 8, "num_frames": 16, **options})
+    return remove_competing_actions(request, InferenceConfig(model=model, lora=lora))
+
+
+@pytest.mark.parametrize("motion", ["it jumps", f"0: {TIGER}; 8: it jumps"])
+def test_toys_gets_a_prompt_without_a_competing_action(motion):
+    request = remove_actions(TIGER, motion)
+    assert (request.prompt, request.motion_prompt) == ("a tiger in the forest", motion)
+    (note,) = request.notes
+    assert f"'a tiger in the forest' instead of '{TIGER}'" in note
+
+
+def test_a_grid_of_toys_loses_only_competing_actions():
+    request = remove_actions(f"{TIGER}\na cute cat", "it jumps\nit waves", "grid")
+    assert (request.prompt, len(request.notes)) == ("a tiger in the forest\na cute cat", 1)
+
+
+@pytest.mark.parametrize(
+    ("motion", "options"),
+    [
+        ("", {}),
+        ("it runs to the left", {}),
+        ("it jumps", {"model": "tiny"}),
+        ("it jumps", {"lora": "mine"}),
+        ("it jumps", {"motion_strength": 0}),
+    ],
+)
+def test_an_action_that_does_not_compete_stays(motion, options):
+    request = remove_actions(TIGER, motion, **options)
+    assert (request.prompt, request.notes) == (TIGER, ())
 
 
 @pytest.mark.parametrize("model", ["tiny", "tiny-0.6", "toys", "sprites"])

@@ -142,22 +142,6 @@ def test_a_double_click_costs_one_video(tab, model, button, pause):
     assert len(model.requests) == 1
 
 
-def test_a_removed_action_is_reported_until_the_next_request(tab, model):
-    tab.tab("Motion control")
-    tab.settings(Steps=1, Frames=2)
-    tab.page.get_by_label("Prompt", exact=True).fill("a rocket rises in space")
-    tab.open_tab.get_by_role("button", name="a rocket lands").click()
-    note = tab.panel.get_by_text("Removed the action")
-    expect_busy(tab, RUNNING)
-    expect(note).to_be_visible()
-    model.finish(tab)
-    expect(note).to_be_visible()
-    (request,) = model.requests
-    assert (request.prompt, request.motion_prompt) == ("a rocket in space", "a rocket lands")
-    submit(tab, " ", "Enter a prompt")
-    expect(note).to_have_count(0)
-
-
 def test_the_buttons_return_after_invalid_input_a_refusal_and_a_failure(tab, model, monkeypatch):
     tab.request("<b>")
     expect_idle(tab, "HTML-like tag")
@@ -253,8 +237,8 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
 
 def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
     tab.tab("Motion control")
-    seed = tab.page.get_by_label("Seed", exact=True)
-    seed.fill("-5")
+    tab.settings(Steps=1, Frames=2, **{"Motion prompt": ""})
+    model.error = RuntimeError("broken")
     with delayed(tab, "/queue/join") as wait:
         tab.page.wait_for_function(  # two clicks before the first one disables the buttons
             """() => {
@@ -264,11 +248,9 @@ def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
         )
         expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
         wait().continue_()
-    expect_idle(tab, "Seed must be")
-    tab.page.wait_for_timeout(2000)  # a poll would replace the error
-    expect_idle(tab, "Seed must be")
-    seed.fill("")
-    assert model.requests == []
+    model.finish(tab, "broken")
+    (request,) = model.requests
+    expect(tab.field("Motion prompt")).to_have_value(request.motion_prompt)
 
 
 def read_key(visitor):

@@ -14,13 +14,13 @@ from demo_t2v.web.visitor import Event, State, Visitor
 
 # The state after each event. A dash marks an event that the state ignores.
 TABLE = """
-         submit  drop    start    progress  finish  fail    stop     show
-idle     queued  -       -        -         -       -       -        idle
-queued   -       failed  running  -         -       -       stopped  -
-running  -       -       -        running   done    failed  stopped  -
-done     queued  -       -        -         -       -       -        idle
-failed   queued  -       -        -         -       -       -        idle
-stopped  queued  -       -        -         -       -       -        idle
+         submit  refuse  drop    start    progress  finish  fail    stop     show
+idle     queued  failed  -       -        -         -       -       -        idle
+queued   -       -       failed  running  -         -       -       stopped  -
+running  -       -       -       -        running   done    failed  stopped  -
+done     queued  failed  -       -        -         -       -       -        idle
+failed   queued  failed  -       -        -         -       -       -        idle
+stopped  queued  failed  -       -        -         -       -       -        idle
 """
 EVENTS, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 CELLS = [(state, *cell) for state, *row in ROWS for cell in zip(EVENTS, row, strict=True)]
@@ -39,7 +39,8 @@ RESULT = GenerationResult(REQUEST, Path("missing"), (), None, "demo-t2v", 1.0)
 def send(visitor, event, ticket=None):
     ticket = ticket or visitor.ticket
     {
-        "submit": visitor.submit,
+        "submit": lambda: visitor.submit(REQUEST),
+        "refuse": lambda: visitor.refuse("Enter a prompt."),
         "drop": lambda: visitor.drop("The queue is full."),
         "start": lambda: visitor.start(ticket),
         "progress": lambda: visitor.report(ticket, StepUpdate(3, 8)),
@@ -75,7 +76,8 @@ def test_event_leads_to_the_listed_state(panel, state, event, after):
     assert visitor.state.name.lower() == (state if after == "-" else after)
     is_busy = visitor.state in (State.QUEUED, State.RUNNING)
     shown = panel.render(visitor)
-    assert shown[panel.stop]["visible"] == shown[panel.timer]["active"] == is_busy
+    assert shown[panel.stop]["visible"] == is_busy
+    assert shown[panel.timer]["active"] == (is_busy or bool(visitor.generating))
     assert shown[panel.start_buttons[0]]["interactive"] != is_busy
 
 
@@ -84,7 +86,7 @@ def test_event_leads_to_the_listed_state(panel, state, event, after):
 )
 def test_an_ignored_event_leaves_the_status_unchanged(panel, state, event):
     def read_status():
-        return re.sub(r'data-revision="\d+"', "", panel.render(visitor)[panel.status])
+        return re.sub(r' data-(revision|seed)="\d+"', "", panel.render(visitor)[panel.status])
 
     visitor = reach(state)
     before = read_status()

@@ -23,7 +23,7 @@ from helpers import in_process
 from helpers.browser import served
 from helpers.program import assert_one_line
 from helpers.sensitive_model import save_sensitive_model
-from helpers.web_events import HTTP, KEY, create_page, restore_paths, submit
+from helpers.web_events import HTTP, KEY, create_page, find_submit_events, restore_paths, submit
 
 PRIVATE = SavePolicy(is_private=True)
 PROXIED = SimpleNamespace(headers=HTTP.headers | {"x-forwarded-for": "192.0.2.1"}, request=None)
@@ -210,13 +210,15 @@ def test_visitors_get_only_their_own_files_and_no_server_path(model, tmp_path):
     ):
         config = http.get("/config").json()
         fields = {part["id"]: part["props"] for part in config["components"]}
-        event = next(e for e in config["dependencies"] if e["backend_fn"] and e["queue"])
+        event, queued = find_submit_events(config)
 
         def generate(key, prompt):
             form = {"Prompt": prompt, "Steps": "1"}
             inputs = [fields[number] for number in event["inputs"][1:]]
             data = [key, *(form.get(field.get("label"), field.get("value")) for field in inputs)]
             body = {"fn_index": event["id"], "data": data, "session_hash": key}
+            ticket = http.post("/gradio_api/run/predict", json=body).json()["data"][0]
+            body |= {"fn_index": queued["id"], "data": [key, ticket]}
             http.post("/gradio_api/queue/join", json=body).raise_for_status()
             return http.get("/gradio_api/queue/data", params={"session_hash": key}).text
 

@@ -4,6 +4,7 @@ import io
 import shutil
 import uuid
 from pathlib import Path
+from unittest.mock import Mock
 
 import httpx
 import psutil
@@ -17,6 +18,7 @@ from helpers import in_process
 from helpers.browser import served
 from helpers.program import assert_one_line
 from helpers.tiny_video_models import wan_image_components
+from helpers.web_events import find_submit_events
 
 FORM = {"Prompt": "a car", "Steps": 1, "Frames": 5, "Width": 32, "Height": 32}
 META = {"meta": {"_type": "gradio.FileData"}}
@@ -30,7 +32,7 @@ class Client:
         config = http.get("/config").json()
         self.fields = {part["id"]: part["props"] for part in config["components"]}
         self.events = [event for event in config["dependencies"] if event["backend_fn"]]
-        self.submit = next(event for event in self.events if event["queue"] and event["inputs"])
+        self.submit, self.queued = find_submit_events(config)
 
     def send(self, event, values, session="session", route=""):
         """Send an event with `values` by component ID or label, and defaults for other inputs."""
@@ -41,6 +43,13 @@ class Client:
         route = route or ("queue/join" if event["queue"] else "run/predict")
         body = {"fn_index": event["id"], "data": data, "session_hash": session}
         return self.http.post(f"/gradio_api/{route}", json=body)
+
+    def generate(self, values, session):
+        """Submit the Generate tab, and return the progress stream."""
+        key, ticket = self.queued["inputs"]
+        reply = self.send(self.submit, values | {key: session}, session).json()
+        self.send(self.queued, {key: session, ticket: reply["data"][0]}, session).raise_for_status()
+        return self.http.get("/gradio_api/queue/data", params={"session_hash": session}).text
 
     def upload(self, content):
         return self.http.post("/gradio_api/upload", files={"files": ("a.png", content)})
@@ -117,9 +126,7 @@ def test_refused_requests_take_no_memory_and_an_upload_still_works(web):
         assert "limit of 0.2 MB" in answer.text
     assert psutil.Process().memory_info().rss - before < 100e6
     image = {"path": web.upload(encode()).json()[0], "url": "data:image/png;base64,AAAA"}
-    session = uuid.uuid4().hex
-    web.send(web.submit, FORM | {"Image": image}, session).raise_for_status()
-    assert ".mp4" in web.http.get("/gradio_api/queue/data", params={"session_hash": session}).text
+    assert ".mp4" in web.generate(FORM | {"Image": image}, uuid.uuid4().hex)
 
 
 def test_a_large_baseline_jpeg_is_never_decoded_in_full(web, monkeypatch):
@@ -129,8 +136,7 @@ def test_a_large_baseline_jpeg_is_never_decoded_in_full(web, monkeypatch):
     exif = Image.Exif()
     exif[ExifTags.Base.Orientation] = 6
     image = {"path": web.upload(encode((8000, 7200), "JPEG", exif=exif)).json()[0]}
-    web.send(web.submit, FORM | {"Image": image}, "photo").raise_for_status()
-    assert ".mp4" in web.http.get("/gradio_api/queue/data", params={"session_hash": "photo"}).text
+    assert ".mp4" in web.generate(FORM | {"Image": image}, "photo")
     assert sizes == {(1000, 900), (900, 1000)}
     assert "for a baseline JPEG" in web.upload(encode((20_001, 8), "JPEG", progressive=True)).text
 
@@ -157,7 +163,6 @@ def test_an_upload_works_after_the_folder_is_deleted(web, folder):
 
 def test_the_status_explains_a_refusal(web):
     key = {web.submit["inputs"][0]: "key"}
-    web.send(next(event for event in web.events if event["id"] == web.submit["trigger_after"]), key)
     web.send(web.submit, FORM | key | {"Image": {"path": "expired.png", **META}})
     failure = next(event for event in web.events if event["trigger_only_on_failure"])
     assert "Upload it again" in web.send(failure, key).text
@@ -188,7 +193,7 @@ def test_requests_that_the_page_never_sends_are_refused(web):
     assert "not uploaded" in web.send(web.submit, {"Image": {"path": own_url, **META}}).text
     assert "does not offer" in web.http.get(f"/gradio_api/file={own_url}").text
     assert "does not offer" in web.http.post("/gradio_api/process_recording").text
-    assert "join the queue" in web.send(web.submit, FORM, route="run/predict").text
+    assert "join the queue" in web.send(web.queued, {}, route="run/predict").text
     assert "limit of 100 characters" in web.send(web.submit, FORM, session="a" * 101).text
     for body in (b"", b"[]", b"[" * 100_000, b'{"fn_index": -1}'):
         assert "Reload the page" in web.http.post("/gradio_api/queue/join", content=body).text
@@ -197,7 +202,7 @@ def test_requests_that_the_page_never_sends_are_refused(web):
 def test_idle_visitors_are_forgotten_first():
     registry = visitor.VisitorRegistry()
     keys = [f"key {number}" for number in range(visitor.MAX_VISITORS + 2)]
-    registry[keys[0]].submit()
+    registry[keys[0]].submit(Mock())
     for key in keys[1:]:
         registry[key]
     assert [key for key in keys if key not in registry] == keys[1:3]

@@ -42,9 +42,11 @@ def visitor(window, request):
 
 
 def load_example(visitor, number=0):
-    """Load an example, which resets the whole form except for the grid prompts."""
+    """Reset the whole form except for the grid prompts, and load an example."""
     seed = visitor.page.get_by_label("Seed", exact=True)
     seed.fill("99")
+    visitor.page.get_by_role("button", name="Reset settings").click()
+    expect(seed).to_have_value("")
     visitor.press(visitor.page.get_by_role("button", name=EXAMPLES[number].name))
     expect(seed).to_have_value(str(EXAMPLE_SEED))
 
@@ -222,12 +224,12 @@ def test_a_click_loads_an_example(visitor):
     number = next(i for i, entry in enumerate(EXAMPLES) if entry.motion_prompt.startswith("0: "))
     example = EXAMPLES[number]
     visitor.settings(Steps=4, Frames=6)
-    load_example(visitor, number)
+    visitor.press(visitor.page.get_by_role("button", name=example.name))
     assert visitor.videos(1) == [example.file.read_bytes()]
     tab = visitor.page.get_by_role("tab", name="Motion control")
     expect(tab).to_have_attribute("aria-selected", "true")
     expect_values(visitor, {"Prompt": example.prompt, "Motion prompt": example.motion_prompt})
-    expect_values(visitor, {"Steps": "", "Frames": "", "Frame 2": "8"})
+    expect_values(visitor, {"Steps": "4", "Frames": "6", "Frame 2": "8", "Seed": str(EXAMPLE_SEED)})
     assert f"'--motion-prompt={example.motion_prompt}'" in visitor.command
 
 

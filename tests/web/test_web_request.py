@@ -27,7 +27,7 @@ from demo_t2v.web.examples import (
 from demo_t2v.web.fields import NumberField, RequestError
 from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import BASIC_FIELDS, TABS, GenerationRequest
-from demo_t2v.web.timeline_editor import render_timeline_check
+from demo_t2v.web.timeline_editor import apply_suggestion, render_timeline_check
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.systems import IS_WINDOWS, needs_bash
@@ -90,6 +90,25 @@ def test_every_tab_uses_or_reports_each_changed_control(limits, tab):
             requests[name] = read(**{name: field.high})
     for name, request in requests.items():
         assert (request == plain) == bool(request.notes), name
+
+
+@pytest.mark.parametrize(
+    ("name", "note", "tabs"),
+    [
+        ("motion_strength", "Motion strength", {"decompose", "attention"}),
+        ("motion_crossfade", "Motion crossfade", {"decompose", "attention"}),
+        ("repeat_times", "number of videos", {"generate"}),
+    ],
+)
+@pytest.mark.parametrize("tab", TABS)
+def test_an_invalid_field_blocks_only_the_tabs_that_use_it(limits, tab, name, note, tabs):
+    form = (tab, "a car", "falls", *limits.get_initial_values(**{name: 99}))
+    if tab in tabs:
+        where = "in the Motion control tab " * (tab == "attention")
+        with pytest.raises(RequestError, match=f"{where}must be"):
+            limits.read_form(*form)
+    else:
+        assert note in " ".join(limits.read_form(*form).notes)
 
 
 @pytest.mark.parametrize(
@@ -165,11 +184,11 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"width": 40}, ["Width", "multiple of 16"]),
         ({"seed": -2}, ["Seed", f"0 to {2**53 - 1}", "'-2'"]),
         ({"seed": "1; rm"}, ["Seed", "integer"]),
-        ({"motion_strength": float("nan")}, ["Motion strength", "0 to 3"]),
+        ({"motion": "", "motion_strength": float("nan")}, ["Motion strength", "0 to 3"]),
         ({"cache_interval": 0}, ["Cache interval", "1 to 8"]),
         ({"scheduler": "flow"}, ["Scheduler", "default, dpm++, ddim"]),
         ({"cache": ["deep"]}, ["Cache", "none, deep, forecast"]),
-        ({"guidance_interval": "x"}, ["Guidance interval", "range"]),
+        ({"guidance_interval": "x"}, ["Guidance interval must be a range", "0.3-1", "'x'"]),
         ({"guidance_interval": "1-0.3"}, ["Guidance interval", "lower"]),
         ({"guidance_interval": "0-nan"}, ["Guidance interval"]),
         ({"guidance_interval": "0-2\n"}, ["Guidance interval"]),
@@ -387,6 +406,38 @@ def test_timeline_is_checked_while_the_user_types(limits, text, crossfade, error
     _, found, message = render_timeline_check(limits, text, "8", "", crossfade).partition("alert")
     assert bool(found) == bool(error)
     assert error in message
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("", "hops"),
+        ('"swings" slowly;', "hops"),
+        ("0: rises", "hops"),
+        ("0: rises; 2: ; 4:  falls", "0: rises; 2: hops; 4:  falls"),
+        ("0: rises\n2:\n4: falls", "0: rises\n2: hops\n4: falls"),
+        ("0: rises; 4: falls", "0: rises; 4: falls; 6: hops"),
+        ("0: rises; 7: falls", "0: rises; 4: hops; 7: falls"),
+        ("rises | falls", "0: rises; 4: falls; 6: hops"),
+    ],
+)
+def test_a_one_click_motion_replaces_a_motion_and_extends_a_timeline(limits, text, expected):
+    assert apply_suggestion(limits, text, "hops", "8", "", "") == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("it walks; it jumps", "cannot be split into rows"),
+        ("0: rises; falls", "no start frame"),
+        ("0: rises; 1: falls", "Increase Frames"),
+        ("x" * 1801, "1800"),
+    ],
+    ids=range(4),
+)
+def test_a_one_click_motion_without_a_place_is_refused(limits, text, reason):
+    with pytest.raises(RequestError, match=reason):
+        apply_suggestion(limits, text, "hops", "2", "", "")
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import gradio as gr
 from demo_t2v.config.inference import get_inference_options, get_label
 from demo_t2v.core.limits import MAX_FIELD_CHARS
 from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
-from demo_t2v.web.fields import ChoiceField, ImageField
+from demo_t2v.web.fields import ChoiceField, ImageField, SpeedField
 from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, get_option_key
 from demo_t2v.web.routing import AUTO, get_auto_form
@@ -19,8 +19,9 @@ from demo_t2v.web.session import GenerationSession
 _HELP: Final = {
     **dict.fromkeys(("width", "height"), "Models work best at their default size."),
     "preset": "Fast halves the default steps, and Best doubles them. Values that you set stay.",
+    "guidance_interval": "Noise levels at which CFG is applied.",
     "guidance_scale": "Classifier-free guidance (CFG) scale; 1 is off.",
-    "speed": "A name, or a multiple of the normal speed.",
+    "speed": "How fast the subject moves.",
     "flow_shift": "Higher values spend more steps at high noise.",
 }
 """Help texts that the form shows for certain options instead of their CLI help."""
@@ -78,6 +79,9 @@ def describe_fields(
         else:
             labels["info"] = f"{info} Enter {field.expected}." if field.expected else info
             labels["placeholder"] = default
+        if isinstance(field, SpeedField) and field.factors:
+            only = f", and works only for the characters of {FALLBACK_MODEL}" * (selection == AUTO)
+            labels["info"] += f" A number multiplies the normal speed{only}."
     return described
 
 

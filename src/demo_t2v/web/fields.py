@@ -17,7 +17,6 @@ from pydantic import ValidationError
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.field_types import Interval
-from demo_t2v.config.validation_errors import format_validation_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quote_value, truncate_text
 
@@ -185,6 +184,11 @@ class IntervalField(Field):
 
     start: Interval
 
+    @property
+    def expected(self) -> str:
+        """The form of a range."""
+        return "a range between 0 and 1 with the lower value first, such as 0.3-1"
+
     def to_form_value(self, value: Interval) -> str:
         """Format an interval as text."""
         return "{:.15g}-{:.15g}".format(*value)
@@ -192,6 +196,5 @@ class IntervalField(Field):
     def _parse(self, name: str, text: str) -> Interval | None:
         try:
             return InferenceConfig.model_validate({"guidance_interval": text}).guidance_interval
-        except ValidationError as error:
-            message = format_validation_error(error.errors()[0], name, InferenceConfig)
-            raise RequestError(message) from None
+        except ValidationError:
+            raise self._refuse(name, text) from None

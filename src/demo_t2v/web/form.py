@@ -194,10 +194,11 @@ class FormSpec:
             RequestError: If a value is invalid.
         """
         typed = dict(zip(self.fields, self.unset_hidden(others), strict=True))
-        values = self._read_values(typed)
+        ignored = [name for name in self._list_ignored_fields(tab) if self._is_set(name, typed)]
+        values = self._read_values(tab, typed | dict.fromkeys(ignored, ""))
         typed["seed"] = self.fields["seed"].to_form_value(values["seed"])
         form = FormValues(prompt, motion_prompt, typed)
-        notes = [*self._describe_ignored_values(tab, motion_prompt, values)]
+        notes = [*_describe_ignored_values(tab, motion_prompt, ignored, values)]
         if tab != "generate":
             values["repeat_times"] = 1
         optional = (
@@ -238,12 +239,25 @@ class FormSpec:
                 raise RequestError(f"{prefix}{error}") from None
         return GenerationRequest(tab, content, motion, options, notes=tuple(notes), form=form)
 
-    def _read_values(self, typed: Mapping[str, Any]) -> dict[str, Any]:
+    def _list_ignored_fields(self, tab: Tab) -> list[str]:
+        controls = [] if tab in MOTION_TABS else self.motion_control_names
+        return controls if tab == "generate" else [*controls, "repeat_times"]
+
+    def _is_set(self, name: str, typed: Mapping[str, Any]) -> bool:
+        """Return True if a field holds anything but its default, even an invalid value."""
+        try:
+            return bool(self.fields[name].check(name, typed[name]) != self.fields[name].start)
+        except RequestError:
+            return True
+
+    def _read_values(self, tab: Tab, typed: Mapping[str, Any]) -> dict[str, Any]:
         """Validate the fields, and give the unset ones their defaults."""
-        values = {
-            name: field.check(get_label(get_option_key(name)), typed[name])
-            for name, field in self.fields.items()
-        }
+        values = {}
+        for name, field in self.fields.items():
+            label = get_label(get_option_key(name))
+            if tab == "attention" and name in self.motion_control_names:
+                label += " in the Motion control tab"
+            values[name] = field.check(label, typed[name])
         defaults = self.get_defaults(values["preset"])
         if values["image"] is not None:
             if "image" in self.hidden:
@@ -264,29 +278,29 @@ class FormSpec:
         dimensions = fit_size_to_aspect(size[0] / size[1], pixels, width.step or 1)
         return [min(dimension, int(width.high)) for dimension in reversed(dimensions)]
 
-    def _describe_ignored_values(
-        self, tab: Tab, motion_prompt: Any, values: Mapping[str, Any]
-    ) -> Iterator[str]:
-        """Describe the values that the user has entered but that `tab` cannot honor."""
-        controls = self.motion_control_names
-        ignored = [get_label(name) for name in controls if values[name] != self.fields[name].start]
-        if tab != "grid" and str(motion_prompt or "").strip():
-            ignored.insert(0, "Motion prompt")
-        if ignored and tab not in MOTION_TABS:
-            yield f"This tab ignores your Motion control settings: {', '.join(ignored)}."
-        if tab != "generate" and values["repeat_times"] > 1:
-            yield "The number of videos applies only to the Generate tab."
-        if tab == "attention" and values["motion_strength"] == 0:
-            yield "A motion strength of 0 disables the motion branch, so there are no maps to show."
-        elif tab == "attention" and values["cache"]:
-            yield "The explain command uses no cache. To get the same maps, set Cache to none."
-
     def check_timeline(self, motion: MotionPrompt, options: Mapping[str, Any]) -> None:
         """Raise MotionPromptError if a timeline does not fit within the requested video length."""
         if isinstance(motion, Timeline):
             latents = (options["num_frames"] - 1) // self.frames_per_latent + 1
             crossfade = options.get("motion_crossfade", 0.0)
             motion.compute_latent_weights(latents, self.frames_per_latent, crossfade)
+
+
+def _describe_ignored_values(
+    tab: Tab, motion_prompt: Any, ignored: Sequence[str], values: Mapping[str, Any]
+) -> Iterator[str]:
+    """Describe what the user has entered but `tab` cannot honor, such as the `ignored` fields."""
+    controls = [get_label(name) for name in ignored if name != "repeat_times"]
+    if tab not in (*MOTION_TABS, "grid") and not _is_empty(motion_prompt):
+        controls.insert(0, "Motion prompt")
+    if controls:
+        yield f"This tab ignores your Motion control settings: {', '.join(controls)}."
+    if "repeat_times" in ignored:
+        yield "The number of videos applies only to the Generate tab."
+    if tab == "attention" and values["motion_strength"] == 0:
+        yield "A motion strength of 0 disables the motion branch, so there are no maps to show."
+    elif tab == "attention" and values["cache"]:
+        yield "The explain command uses no cache. To get the same maps, set Cache to none."
 
 
 def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:

@@ -19,6 +19,8 @@ from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.limits import MAX_FIELD_CHARS
 from demo_t2v.core.messages import escape_html
 from demo_t2v.web.examples import (
+    EXAMPLE_SEED,
+    Example,
     get_built_in_name,
     get_example_grid,
     get_example_prompts,
@@ -88,6 +90,21 @@ class FormEvents:
         updates |= zip(layout.grid_prompts, (form.prompt, form.motion_prompt), strict=True)
         return updates | open_tab(layout, "grid")
 
+    def fill_example(self, example: Example, motion_prompt: str) -> Updates:
+        """Fill in an example's prompts and seed. The other settings stay.
+
+        An example without a motion prompt removes only the motion prompt of another example.
+        """
+        layout, fields = self.layout, self.session.limits.fields
+        others = [other.motion_prompt for other, _ in layout.example_videos.values()]
+        texts = [example.prompt]
+        if example.tab in MOTION_TABS or motion_prompt in others:
+            texts.append(example.motion_prompt)
+        values = {"seed": EXAMPLE_SEED, **example.handles}
+        return open_tab(layout, example.tab, *texts) | {
+            layout.fields[name]: fields[name].to_form_value(value) for name, value in values.items()
+        }
+
     def fill_empty_prompt(self, prompt: str | None, selection: str | None) -> str:
         """Return the prompt, or an example prompt if it is empty."""
         if prompt and prompt.strip():
@@ -117,9 +134,8 @@ class FormEvents:
         initial = {
             fields[name]: field.initial for name, field in self.session.limits.fields.items()
         }
-        layout.reset.click(
-            None, None, layout.settings, js=_return([initial[field] for field in layout.settings])
-        )
+        values = [*(initial[field] for field in layout.settings), ""]
+        layout.reset.click(None, None, [*layout.settings, layout.motion_prompt], js=_return(values))
         layout.random_seed.click(None, None, fields["seed"], js="() => ''")
         layout.last_seed.click(None, None, fields["seed"], js=_LAST_SEED)
 
@@ -160,7 +176,8 @@ class FormEvents:
             limits = self.session.get_model(selection).limits
             return render_timeline_check(limits, text or "", *values)
 
-        layout.motion_prompt.change(None, js="() => { setTimeout(() => timeline.draw()); }")
+        changes = [layout.prompt.change, layout.motion_prompt.change]
+        gr.on(changes, None, js="() => { setTimeout(() => timeline.draw()); }")
         inputs = [layout.model, layout.motion_prompt, *map(layout.fields.get, CHECKED_FIELDS)]
         _watch(inputs, check, [layout.timeline_check])
 
@@ -223,11 +240,19 @@ def _watch(inputs: Sequence[Any], function: Callable[..., Any], outputs: Sequenc
     # `always_last` repeats its trigger for all listeners, so two of them on the same trigger would
     # restart each other forever. An empty first step gives each listener a trigger of its own.
     changed = gr.on([each.change for each in inputs], None, js="() => {}")
-    # The timeline editor can write more text into a box than the server accepts.
-    shorten = f"""(...values) => values.slice(0, {len(inputs)}).map(
+    script = shorten_inputs(len(inputs))
+    changed.then(function, inputs, outputs, js=script, trigger_mode="always_last", **UNQUEUED)
+
+
+def shorten_inputs(count: int) -> str:
+    """Return a script that sends only an event's `count` inputs, cut to the server's limit.
+
+    Gradio passes a script the values of the event's inputs and outputs, and sends whatever it
+    returns. The timeline editor can write more text into a box than the server accepts.
+    """
+    return f"""(...values) => values.slice(0, {count}).map(
         (value) => value?.slice?.(0, {MAX_FIELD_CHARS}) ?? value
     )"""
-    changed.then(function, inputs, outputs, js=shorten, trigger_mode="always_last", **UNQUEUED)
 
 
 def _show_prompts(tab: str) -> list[dict[str, Any]]:

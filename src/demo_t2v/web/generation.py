@@ -14,14 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import InferenceDatasetConfig, get_label
+from demo_t2v.config.inference import get_label
 from demo_t2v.core.errors import VideoError
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.images import read_image_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
-from demo_t2v.inference.jobs import GeneratedVideo, Job, make_prompt_jobs, split_batches
+from demo_t2v.inference.jobs import GeneratedVideo, Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
@@ -38,7 +38,7 @@ from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, enc
 from demo_t2v.visualization.step_attention import AttentionRecorder
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
-from demo_t2v.web.request import GenerationRequest
+from demo_t2v.web.request import MAX_VIDEOS, GenerationRequest
 from demo_t2v.web.saving import VideoSaver
 from demo_t2v.web.served_model import ServedModel
 from demo_t2v.web.uploads import reduce_large_jpeg
@@ -64,7 +64,8 @@ class GenerationTask:
     """Generates the videos of one request and writes them to the temporary `folder`.
 
     `on_update` is called after each denoising step.
-    `is_cancelled` is polled after each step and before each file is written.
+    `is_cancelled` is polled after each step and before each file is written. If videos have been
+    saved by then, they make up the result.
     """
 
     model: ServedModel
@@ -73,11 +74,12 @@ class GenerationTask:
     on_update: Callable[[StepUpdate], None]
     is_cancelled: Callable[[], bool]
     attention: list[NDArray[np.float32]] = field(default_factory=list)
+    _videos: list[GeneratedVideo] = field(default_factory=list, init=False)
     _attention_labels: list[str] = field(default_factory=list, init=False)
     _reduced_batch_sizes: dict[tuple[int, int, int], int] = field(default_factory=dict, init=False)
 
     def run(self) -> GenerationResult:
-        """Generate the videos and write all files. Raises CancelledError if canceled."""
+        """Generate the videos and write all files. Raises CancelledError if none is kept."""
         self._check_cancelled()
         started = time.monotonic()
         get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
@@ -86,18 +88,22 @@ class GenerationTask:
         warnings = self._collect_warnings(all_jobs)
         config = get_model_info(self.pipeline).resolve_config(self.config)
         with record_truncations() as truncations:
-            videos = [
-                video
-                for number, (strength, jobs) in enumerate(batches)
-                for video in self._generate_batch(jobs, strength, number, len(batches))
-            ]
+            try:
+                for number, (strength, jobs) in enumerate(batches):
+                    self._generate_batch(jobs, strength, number, len(batches))
+            except CancelledError:
+                if not self._saved_names:
+                    raise
             # Without a motion prompt, Wan and LTX leave truncation to diffusers, which is silent.
             get_calls(self.pipeline).check_motion_prompt_lengths(all_jobs, config)
         negative = config.negative_prompt  # a setting of the server, which visitors cannot shorten
         if not is_demo_pipeline(self.pipeline):
             negative = self.pipeline.clean_text(negative)
         warnings += dict.fromkeys(message for prompt, message in truncations if prompt != negative)
-        if grid := self.request.grid:
+        videos = self._videos
+        missing = len(all_jobs) - len(videos)
+        command = self.request.format_command(self.model.config)
+        if (grid := self.request.grid) and not missing:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
         else:
             files = tuple(
@@ -107,12 +113,13 @@ class GenerationTask:
             request=replace(self.request, notes=(*self.request.notes, *warnings)),
             folder=self.folder,
             videos=files,
-            picture=self._write_figure([video.frames for video in videos]),
-            command=self.request.format_command(self.model.config),
+            picture=None if missing else self._write_figure([video.frames for video in videos]),
+            command=command.splitlines()[0] if missing else command,
             seconds=time.monotonic() - started,
             save_problem=self._saver.problem if self._saver else "",
+            missing=missing,
         )
-        self._check_cancelled()
+        self._discard_if_cancelled()
         return result
 
     @property
@@ -125,6 +132,10 @@ class GenerationTask:
         out = self.request.out
         return None if out is None else VideoSaver(self.model, OutputFolder(out))
 
+    @property
+    def _saved_names(self) -> dict[int, str]:
+        return self._saver.names if self._saver else {}
+
     @cached_property
     def config(self) -> InferenceConfig:
         """The inference config of the request, with the motion strength fixed at 1."""
@@ -133,6 +144,10 @@ class GenerationTask:
     def _check_cancelled(self) -> None:
         if self.is_cancelled():
             raise CancelledError
+
+    def _discard_if_cancelled(self) -> None:
+        if not self._saved_names:
+            self._check_cancelled()
 
     def _collect_warnings(self, jobs: Sequence[Job]) -> list[str]:
         """Return the CLI's warnings about the settings, with form labels instead of flags."""
@@ -156,23 +171,18 @@ class GenerationTask:
 
     def _plan_batches(self) -> list[tuple[float, Sequence[Job]]]:
         """Return the motion strength and jobs of each batch."""
-        request = self.request
-        if grid := request.grid:
-            jobs = grid.make_jobs(request.seed, self.config)
-            (strength,) = request.motion_strengths
-            return [
-                (strength, batch) for batch in split_batches(jobs, self.model.config.batch_size)
-            ]
-        repeats = InferenceDatasetConfig(repeat_times=request.options["repeat_times"])
-        config = self.config.model_copy(update={"seed": request.seed, "infer_dataset": repeats})
-        prompt, *motion = request.prompt_texts
-        jobs = make_prompt_jobs(prompt, config)
-        jobs = [replace(job, motion=motion[0]) for job in jobs] if motion else jobs
-        return [(strength, jobs) for strength in request.motion_strengths]
+        request, base = self.request, self.model.config
+        return [
+            (strength, batch)
+            for strength in request.motion_strengths
+            for batch in split_batches(
+                request.make_jobs(base, strength), base.batch_size if request.grid else MAX_VIDEOS
+            )
+        ]
 
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
-    ) -> list[GeneratedVideo]:
+    ) -> None:
         """Generate one batch of videos. `batch` is its index, and `batches` is the total count."""
         requested = self.request.to_config(self.model.config, strength)
         config = get_model_info(self.pipeline).resolve_config(requested)
@@ -188,14 +198,17 @@ class GenerationTask:
         size = max(config.height, config.width)
         with reduce_large_jpeg(config.image, self.folder, size) as image:
             effective = [replace(job, image=image) for job in effective]
-            videos = list(runner.generate_videos(effective, on_step=on_step))
-            if self._saver:
-                jobs = [replace(job, image=image) for job in jobs]
-                self._saver.save_videos(runner, requested, jobs, videos)
+            first = len(self._videos)
+            try:
+                for video in runner.generate_videos(effective, on_step=on_step):
+                    self._videos.append(video)
+            finally:  # the runner may have split the batch and finished a part
+                if self._saver and (videos := self._videos[first:]):
+                    jobs = [replace(job, image=image) for job in jobs[: len(videos)]]
+                    self._saver.save_videos(runner, requested, jobs, videos, first)
         if recorder:
             self.attention.extend(recorder.maps.values())
             self._attention_labels.extend(recorder.maps)
-        return videos
 
     def _after_step(
         self, batch: int, batches: int, recorder: AttentionRecorder | None, step: StepState
@@ -224,30 +237,35 @@ class GenerationTask:
         return tuple(encode_gif_data_uri(video, self.config.fps / stride) for video in frames)
 
     def _write_video_files(self, number: int, video: GeneratedVideo) -> VideoFiles:
-        self._check_cancelled()
+        """Write a video for the page. A saved video is downloaded under the same name."""
+        self._discard_if_cancelled()
         name = f"demo-seed-{video.job.seed}"
-        mp4 = self.folder / make_file_name(name, self.request.prompt, number, "mp4")
-        if self.request.tab == "compare":
+        mp4 = self.folder / make_file_name(name, video.job.prompt, number, "mp4")
+        if saved := self._saved_names.get(number):
+            mp4 = self.folder / f"{Path(saved).stem}.mp4"
+        elif self.request.tab == "compare":
             mp4 = mp4.with_stem(mp4.stem.removesuffix(str(number)) + ("off", "on")[number])
         gif = mp4.with_suffix(".gif")
         write_video(video.frames, mp4, self.config.fps, "mp4", video.audio)
         write_video(video.frames, gif, self.config.fps, "gif")
-        return VideoFiles(mp4, gif)
+        return VideoFiles(mp4, gif, (saved,) if saved else ())
 
     def _write_grid(self, grid: PromptGrid, videos: Sequence[GeneratedVideo]) -> VideoFiles:
         """Write the videos and tile them into a grid, exactly as `demo-t2v grid` does."""
         fps = self.config.fps
         files = [self.folder / f"cell-{number}.mp4" for number in range(len(videos))]
         for file, video in zip(files, videos, strict=True):
-            self._check_cancelled()
+            self._discard_if_cancelled()
             write_video(video.frames, file, fps, "mp4")
         mp4 = self.folder / f"demo-seed-{self.request.seed}-grid.mp4"
         write_grid_video(grid, files, mp4, fps, "mp4")
-        if self._saver:
-            self._saver.save_grid(mp4)
+        names = [*self._saved_names.values()]
+        if self._saver and (sheet := self._saver.save_grid(mp4)):
+            mp4 = mp4.rename(self.folder / f"{Path(sheet).stem}.mp4")
+            names.insert(0, sheet)
         gif = mp4.with_suffix(".gif")
         write_video(LazyFrames(mp4), gif, fps, "gif")
-        return VideoFiles(mp4, gif)
+        return VideoFiles(mp4, gif, tuple(names))
 
     def _write_figure(self, videos: list[NDArray[np.uint8]]) -> Path | None:
         if self.request.tab == "compare":

@@ -57,7 +57,7 @@ class _TooLargeError(RequestError):
 
 
 def get_refusal(request: gr.Request) -> str:
-    """Return why the last queued event of a request's session was refused, or ""."""
+    """Return why the session's last event was refused since it joined the queue, or ""."""
     return str(request.request.scope.get(_REFUSAL_KEY, "")) if request.request else ""
 
 
@@ -151,8 +151,7 @@ class RequestGuard:
                 self._check_free_connection(request, session)
             event["data"] = [self._check_input(request, *pair) for pair in inputs]
         except RequestError as error:
-            if is_queued:
-                self._record_refusal(session, str(error))
+            self._record_refusal(session, str(error))
             raise
         event["batched"] = False
         start, content = await self._call(

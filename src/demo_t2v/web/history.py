@@ -21,6 +21,8 @@ class VideoFiles:
 
     mp4: Path
     gif: Path | None = None
+    saved_names: tuple[str, ...] = ()
+    """The video's name in the output folder, followed by the names of a grid's videos."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,13 @@ class GenerationResult:
     seconds: float
     save_problem: str = ""
     """Why the videos could not be saved to `request.out`, if saving failed."""
+    missing: int = 0
+    """The number of videos that were not generated, because the request was stopped."""
+
+    @property
+    def saved_names(self) -> list[str]:
+        """The names of the files that were saved in `request.out`."""
+        return [name for video in self.videos for name in video.saved_names]
 
     @property
     def files(self) -> list[Path]:
@@ -57,8 +66,12 @@ class GenerationResult:
         parts = [prompt, f"seed {request.seed}", f"{steps} step{'s' * (steps != 1)}"]
         if request.model:
             parts.insert(1, request.model)
+        if self.missing:
+            parts.append("stopped")
+        if self.save_problem:
+            parts.append("not saved")
         if request.tab == "compare":
-            parts.append("motion branch off and on")
+            parts.append("motion branch off" if self.missing else "motion branch off and on")
         elif request.tab == "attention":
             parts.append("attention maps")
         if request.tab in (*MOTION_TABS, "grid"):
@@ -84,10 +97,6 @@ class History:
         results = (result, *self.results)
         History(results[HISTORY_LENGTH:]).delete_files()
         return History(results[:HISTORY_LENGTH])
-
-    def get_last_seed(self) -> int | None:
-        """Return the seed of the newest result, or None if the history is empty."""
-        return self.results[0].request.seed if self.results else None
 
     def delete_files(self) -> None:
         """Delete the files of all results."""

@@ -38,7 +38,11 @@ from demo_t2v.web.results_panel import LIVE_REGION, ResultsPanel
 from demo_t2v.web.routing import AUTO
 from demo_t2v.web.saving import SavePolicy
 from demo_t2v.web.session import GenerationSession
-from demo_t2v.web.timeline_editor import create_timeline_check, create_timeline_rows
+from demo_t2v.web.timeline_editor import (
+    create_timeline_check,
+    create_timeline_rows,
+    create_undo_button,
+)
 
 _INTRODUCTION: Final = (
     "DEMO is a text-to-video diffusion method that encodes and conditions on content and motion "
@@ -88,6 +92,8 @@ class PageLayout:
         self.visitor = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
         self.opened_tab = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
         self.ticket = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
+        self.accepted_motion = gr.Textbox(visible=False)
+        """The motion prompt of the last accepted one-click motion."""
         self.fields: dict[str, Any] = dict.fromkeys(limits.fields)
         """The component of each field, in the order of `FormSpec.fields`."""
         self.example_videos: dict[str | None, tuple[Example, gr.HTML]] = {}
@@ -199,6 +205,7 @@ class PageLayout:
                     self.motion_buttons = [
                         gr.Button("", size="sm", visible=False) for _ in range(MAX_SUGGESTIONS)
                     ]
+                create_undo_button()
                 self.timeline_check = create_timeline_check(limits)
                 with gr.Row(elem_classes="fields"):
                     self._add_fields(*limits.motion_control_names)

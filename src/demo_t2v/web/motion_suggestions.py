@@ -1,15 +1,22 @@
-"""Choose the one-click motion prompts of the Motion control tab."""
+"""Choose the one-click motion prompts, and keep the prompt from competing with a motion."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
+from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.inference.synthetic.default_model import choose_model
 from demo_t2v.synthetic.prompts.grammar import Grammar, get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, ParsedPrompt, parse_prompt
 from demo_t2v.web.examples import get_built_in_name
+from demo_t2v.web.request import MAX_QUOTED_CHARS, GenerationRequest
+from demo_t2v.web.routing import parse_actions
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 MAX_SUGGESTIONS: Final = 3
@@ -48,14 +55,47 @@ def suggest_motions(
     return texts[:MAX_SUGGESTIONS]
 
 
-def remove_competing_action(model: str, prompt: str) -> str:
-    """Remove the action from a prompt for `toys`, which would otherwise ignore the motion."""
-    content = parse_prompt(prompt)
-    if get_built_in_name(model) != "toys" or not content.motions:
-        return prompt
-    grammar = get_grammar("toys")
-    character = _find_character(grammar, content)
-    return grammar.write_caption(character, (), content.scene, content.night)
+def remove_competing_actions(
+    request: GenerationRequest, config: InferenceConfig
+) -> GenerationRequest:
+    """Remove the actions from the prompts for `toys`, which would mix them with the motion.
+
+    With a LoRA, the prompts stay, because the LoRA may have learned new words.
+    """
+    is_toys = get_built_in_name(config.model) == "toys" and config.lora is None
+    if not is_toys or request.motion_strengths == [0]:
+        return request
+    texts = request.motion_prompt.splitlines() if request.grid else [request.motion_prompt]
+    fps, frames = request.options["fps"], request.options["num_frames"]
+    prompts, notes, motion_prompt = [], [], request.motion_prompt
+    for prompt in request.prompt.splitlines():
+        motions = [parse_motion_prompt(text, fps, frames, prompt, lambda _: None) for text in texts]
+        wanted = {
+            action
+            for motion in motions
+            for segment in get_segment_texts(motion)
+            for action in parse_actions(segment)
+        }
+        content = parse_prompt(prompt)
+        if not content.motions or not wanted or wanted == {*parse_actions(prompt)}:
+            prompts.append(prompt)
+            continue
+        grammar = get_grammar("toys")
+        character = _find_character(grammar, content)
+        prompts.append(grammar.write_caption(character, (), content.scene, content.night))
+        notes.append(
+            "Removed the action from the prompt, because this model would follow it. Generated "
+            f"{quote_value(prompts[-1])} instead of "
+            f"{quote_value(truncate_text(prompt, MAX_QUOTED_CHARS))}."
+        )
+        if not request.grid and prompt in get_segment_texts(motions[0]):
+            motion_prompt = rewrite_segments(motions[0], str)  # the prompt may have filled a gap
+    return replace(
+        request,
+        prompt="\n".join(prompts),
+        motion_prompt=motion_prompt,
+        notes=(*request.notes, *notes),
+    )
 
 
 def _find_character(grammar: Grammar, content: ParsedPrompt) -> str:

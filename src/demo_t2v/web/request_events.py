@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -15,26 +15,31 @@ from typing import Any, Final
 
 import gradio as gr
 
+from demo_t2v.core.errors import UserError
 from demo_t2v.inference.runner import CancelledError
 from demo_t2v.web.examples import ShownExample
-from demo_t2v.web.form_events import FormEvents, open_tab
+from demo_t2v.web.form_events import FormEvents, open_tab, shorten_inputs
 from demo_t2v.web.guard import get_refusal, has_progress_stream
 from demo_t2v.web.layout import PageLayout
-from demo_t2v.web.motion_suggestions import remove_competing_action
-from demo_t2v.web.request import Tab
+from demo_t2v.web.request import GenerationRequest, Tab
 from demo_t2v.web.results_panel import UNQUEUED, Updates
 from demo_t2v.web.saving import SavePolicy
 from demo_t2v.web.session import GenerationSession, format_error_message
-from demo_t2v.web.visitor import Visitor, VisitorRegistry
+from demo_t2v.web.timeline_editor import CHECKED_FIELDS, apply_suggestion
+from demo_t2v.web.visitor import State, Visitor, VisitorRegistry
 
-# Gradio passes a script the values of the event's inputs and outputs, and sends whatever it
-# returns. These scripts return only the inputs, because the outputs can exceed the request limit.
+# These scripts return only an event's inputs, because its outputs can exceed the request limit.
 _SHOW_RESULT: Final = "(key) => { showResult(false); return [key]; }"
-_SHOW_EXAMPLE: Final = "(key, model) => { showResult(false); return [key, model]; }"
-_SUGGEST_MOTION: Final = """(key, prompt, model, motion) => {
-    timeline.suggest(motion);
-    return [key, prompt, model, motion];
-}"""
+_SHOW_EXAMPLE: Final = f"""(...values) => {{
+    showResult(false);
+    return ({shorten_inputs(3)})(...values);
+}}"""
+# Gradio can end a chain of events only with an HTTP error, or with a script that never returns.
+_REQUIRE_TICKET: Final = "(ticket) => ticket ? [] : new Promise(() => {})"
+_ACCEPT_MOTION: Final = f"""(ticket, motion) => {{
+    if (ticket) timeline.accept(motion);
+    return ({_REQUIRE_TICKET})(ticket);
+}}"""
 _UPDATE_INTERVAL: Final = 0.5
 """Seconds between UI updates. More frequent updates slow down the generation."""
 _DISCONNECT_TIMEOUT: Final = 60.0
@@ -51,7 +56,6 @@ _QUEUE_POSITION_LOST: Final = (
 _VISITOR_LOST: Final = "The server was restarted or your session expired, so History was cleared."
 _RESULT_LOST: Final = "This result is no longer in History."
 _BUSY: Final = "Ignored a click, because a request was unfinished."
-_ACTION_REMOVED: Final = "Removed the action from the prompt, because this model would follow it."
 
 
 class RequestEvents:
@@ -77,34 +81,20 @@ class RequestEvents:
             visitor.notify(_VISITOR_LOST + saved)
         return visitor
 
-    def submit(self, request: gr.Request, key: str, notice: str = "") -> Updates:
-        """Mark a request as queued, and give the page its ticket."""
-        is_lost = key not in self.visitors
-        visitor = self.get_visitor(request, key)
-        if is_lost:  # a request replaces the notice, which the page has not shown yet
-            notice = f"{visitor.notice} {notice}".strip()
-        if not (ticket := visitor.submit(notice)):  # the page has not disabled its buttons yet
-            visitor.notify(_BUSY)
-            raise gr.Error(_BUSY, print_exception=False)  # keeps the click out of the queue
-        return self._render(visitor) | {self.layout.ticket: ticket}
+    def submit(
+        self, tab: Tab, request: gr.Request, key: str, selection: str | None, *form: Any
+    ) -> Updates:
+        """Validate a tab's form, and give the page a ticket for the queue if the form is valid."""
+        return self._submit(request, key, partial(self.session.read_form, selection, tab, *form))
 
-    def run(
-        self,
-        tab: Tab,
-        request: gr.Request,
-        key: str,
-        ticket: str,
-        selection: str | None,
-        *form: Any,
-    ) -> Iterator[Updates]:
-        """Generate the videos of a form when the queue reaches it, and stream the progress.
+    def run(self, request: gr.Request, key: str, ticket: str) -> Iterator[Updates]:
+        """Generate a submitted request when the queue reaches it, and stream the progress.
 
         The generation has its own thread, so that it survives a reload, which ends this stream.
         """
-        visitor = self.get_visitor(request, key, is_expected=bool(ticket))
-        ticket = ticket or visitor.submit()  # a script may join the queue directly
-        if visitor.start(ticket):
-            generate = partial(self._generate, visitor, ticket, selection, tab, *form)
+        visitor = self.get_visitor(request, key)
+        if submitted := visitor.start(ticket):
+            generate = partial(self._generate, visitor, ticket, submitted)
             # ZeroGPU reads the visitor's HTTP request from the Gradio event's context variables.
             thread = threading.Thread(target=copy_context().run, args=(generate,), daemon=True)
             thread.start()
@@ -114,6 +104,15 @@ class RequestEvents:
                 visitor.seen = time.monotonic()
                 thread.join(_UPDATE_INTERVAL)
         yield self._render(visitor)
+
+    def poll(self, request: gr.Request, key: str) -> Updates:
+        """Refresh a page that has no progress stream, whose updates this reply could overtake."""
+        if (
+            has_progress_stream(request)
+            and self.get_visitor(request, key).state is not State.STOPPED
+        ):
+            return {self.layout.results.status: gr.skip()}
+        return self.refresh(request, key)
 
     def refresh(self, request: gr.Request, key: str) -> Updates:
         """Show the current state, after checking that a queued request is still in the queue."""
@@ -137,6 +136,13 @@ class RequestEvents:
             visitor.drop(reason)
         return self._render(visitor)
 
+    def report_failed_submission(self, request: gr.Request, key: str) -> Updates:
+        """Report that the form exceeded a limit, or that its image has expired."""
+        visitor = self.get_visitor(request, key)
+        if reason := get_refusal(request):
+            visitor.refuse(reason)
+        return self.refresh(request, key)
+
     def stop(self, request: gr.Request, key: str) -> Updates:
         """Cancel the visitor's request."""
         visitor = self.get_visitor(request, key)
@@ -153,26 +159,28 @@ class RequestEvents:
         return self._form.fill(result.request) | self._render(visitor)
 
     def load_example(
-        self, request: gr.Request, event: gr.EventData, key: str, selection: str | None
+        self,
+        request: gr.Request,
+        event: gr.EventData,
+        key: str,
+        motion_prompt: str,
+        selection: str | None,
     ) -> Updates:
-        """Load an example's tab, settings and video."""
+        """Load an example's tab, prompts, seed and video."""
         assert event.target is not None
         example = self.layout.example_videos[event.target.elem_id][0]
         visitor, model = self.get_visitor(request, key), self.session.get_model(selection)
-        made = example.to_request(model.limits)
-        visitor.show(ShownExample(example, made.format_command(model.config)))
-        return self._form.fill(made) | {self.layout.model: gr.skip()} | self._render(visitor)
+        command = example.to_request(model.limits).format_command(model.config)
+        visitor.show(ShownExample(example, command))
+        return self._form.fill_example(example, motion_prompt) | self._render(visitor)
 
-    def _generate(
-        self, visitor: Visitor, ticket: str, selection: str | None, tab: Tab, *form: Any
-    ) -> None:
+    def _generate(self, visitor: Visitor, ticket: str, request: GenerationRequest) -> None:
         def is_cancelled() -> bool:
             if time.monotonic() - visitor.seen > _DISCONNECT_TIMEOUT:
                 visitor.fail(ticket, _ABANDONED)
             return not visitor.is_running(ticket)
 
         try:
-            request = self.session.read_form(selection, tab, *form)
             request = replace(request, out=self._saving.get_folder(visitor.is_owner))
             result = self.session.run(request, partial(visitor.report, ticket), is_cancelled)
         except CancelledError:  # an event has changed the state already, unless the server stops
@@ -182,78 +190,122 @@ class RequestEvents:
         else:
             self.layout.results.videos.temp_files.update(map(str, result.files))  # for the cleanup
             visitor.finish(ticket, result)
+        finally:
+            with visitor.lock:
+                visitor.generating.discard(ticket)
 
-    def _submit_tab(self, request: gr.Request, key: str) -> Updates:
-        return self.submit(request, key)
+    def _submit(
+        self, request: gr.Request, key: str, read: Callable[[], GenerationRequest]
+    ) -> Updates:
+        """Queue the request that `read` returns, or report its error and give no ticket."""
+        is_lost = key not in self.visitors
+        visitor = self.get_visitor(request, key)
+        notice = visitor.notice if is_lost else ""  # the page has not shown this notice yet
+        ticket = ""
+        try:
+            ticket = visitor.submit(read(), notice)
+            is_handled = bool(ticket)
+        except UserError as error:
+            is_handled = visitor.refuse(format_error_message(error), notice)
+        if not is_handled:  # the page has not disabled its buttons yet
+            visitor.notify(_BUSY)
+            raise gr.Error(_BUSY, print_exception=False)  # keeps the click out of the queue
+        return self._render(visitor) | {self.layout.ticket: ticket}
 
-    def _submit_example(self, request: gr.Request, key: str, prompt: str) -> Updates:
-        return self.submit(request, key) | open_tab(self.layout, "generate", prompt)
+    def _submit_example(
+        self, request: gr.Request, key: str, selection: str | None, prompt: str, *form: Any
+    ) -> Updates:
+        updates = self.submit("generate", request, key, selection, prompt, *form)
+        if updates[self.layout.ticket]:
+            updates |= open_tab(self.layout, "generate", prompt)
+        return updates
 
     def _submit_motion(
-        self, request: gr.Request, key: str, typed: str, selection: str | None, _motion: str
+        self,
+        request: gr.Request,
+        key: str,
+        motion: str,
+        selection: str | None,
+        typed: str,
+        motion_prompt: str,
+        *values: Any,
     ) -> Updates:
-        """Submit a suggested motion, which the page has already put into the motion prompt."""
+        """Submit a one-click motion. The form changes only if the request is accepted."""
+        layout, limits = self.layout, self.session.get_model(selection).limits
         prompt = self._form.fill_empty_prompt(typed, selection)
-        content = remove_competing_action(self.session.get_model(selection).config.model, prompt)
-        updates = self.submit(request, key, "" if content == prompt else _ACTION_REMOVED)
-        return updates if content == typed else updates | {self.layout.prompt: content}
+        changes: Updates = {} if prompt == typed else {layout.prompt: prompt}
 
-    def _bind_tab(self, tab: Tab) -> Callable[..., Iterator[Updates]]:
-        def run(request: gr.Request, *inputs: Any) -> Iterator[Updates]:
-            yield from self.run(tab, request, *inputs)
+        def read() -> GenerationRequest:
+            fields = dict(zip(layout.fields, values, strict=True))
+            checked = [fields[name] for name in CHECKED_FIELDS]
+            text = apply_suggestion(limits, motion_prompt or "", motion, *checked)
+            changes[layout.accepted_motion] = text
+            return self.session.read_form(selection, "decompose", prompt, text, *values)
 
-        return run
+        updates = self._submit(request, key, read)
+        return updates | changes if updates[layout.ticket] else updates
+
+    def _bind_tab(self, tab: Tab) -> Callable[..., Updates]:
+        def submit(request: gr.Request, *inputs: Any) -> Updates:
+            return self.submit(tab, request, *inputs)
+
+        return submit
 
     def _connect_submit_buttons(self) -> None:
         layout, panel = self.layout, self.layout.results
-        key = layout.visitor
-        shown = [layout.ticket, layout.tabs, layout.prompt, layout.motion_prompt, *panel.outputs]
-        submissions = [
-            (tab, button.click(self._submit_tab, key, shown, **UNQUEUED))
-            for tab, button in layout.submit_buttons.items()
-        ]
-        for button in layout.example_prompts:
-            clicked = button.click(self._submit_example, [key, button], shown, **UNQUEUED)
-            submissions.append(("generate", clicked))
-        for button in layout.motion_buttons:
-            inputs = [key, layout.prompt, layout.model, button]
-            clicked = button.click(
-                self._submit_motion, inputs, shown, js=_SUGGEST_MOTION, **UNQUEUED
-            )
-            submissions.append(("decompose", clicked))
-        gr.on([button.click for button in panel.start_buttons], None, js="() => awaitResult()")
+        model, prompts = layout.model, [layout.prompt, layout.motion_prompt]
         runs = []
-        for tab, submitted in submissions:
-            prompts = (
-                layout.grid_prompts if tab == "grid" else [layout.prompt, layout.motion_prompt]
-            )
-            run = submitted.success(
-                self._bind_tab(tab),
-                [key, layout.ticket, layout.model, *prompts, *layout.fields.values()],
-                panel.outputs,
-                trigger_mode="multiple",  # the previous event may not have ended yet
-                concurrency_id="pipeline",
-                concurrency_limit=1,
-                show_progress="minimal",  # shows the queue position
-                show_progress_on=panel.position,
-                api_visibility="private",
-            )
-            run.failure(
-                self.report_refusal, key, panel.outputs, trigger_mode="multiple", **UNQUEUED
-            )
-            submitted.failure(self.refresh, key, panel.outputs, **UNQUEUED)
-            runs.append(run)
+        for tab, button in layout.submit_buttons.items():
+            inputs = [model, *(layout.grid_prompts if tab == "grid" else prompts)]
+            runs.append(self._connect_button(button, self._bind_tab(tab), inputs))
+        for button in layout.example_prompts:
+            inputs = [model, button, layout.motion_prompt]
+            runs.append(self._connect_button(button, self._submit_example, inputs))
+        for button in layout.motion_buttons:
+            inputs = [button, model, *prompts]
+            runs.append(self._connect_button(button, self._submit_motion, inputs, _ACCEPT_MOTION))
+        gr.on([button.click for button in panel.start_buttons], None, js="() => awaitResult()")
         canceled = panel.stop.click(None, cancels=runs, **UNQUEUED)
-        canceled.then(self.stop, key, panel.outputs, **UNQUEUED)
+        canceled.then(self.stop, layout.visitor, panel.outputs, **UNQUEUED)
+
+    def _connect_button(
+        self,
+        button: gr.Button,
+        submit: Callable[..., Updates],
+        inputs: Sequence[Any],
+        on_reply: str = _REQUIRE_TICKET,
+    ) -> Any:
+        """Make a button submit `inputs` and the fields, and return the event that is queued."""
+        layout, panel = self.layout, self.layout.results
+        key, reply = layout.visitor, [layout.ticket, layout.accepted_motion]
+        inputs = [key, *inputs, *layout.fields.values()]
+        outputs = [*reply, layout.tabs, layout.prompt, layout.motion_prompt, *panel.outputs]
+        script = shorten_inputs(len(inputs))
+        submitted = button.click(submit, inputs, outputs, js=script, **UNQUEUED)
+        submitted.failure(self.report_failed_submission, key, panel.outputs, **UNQUEUED)
+        accepted = submitted.success(None, reply, js=on_reply, trigger_mode="multiple")
+        run = accepted.then(
+            self.run,
+            [key, layout.ticket],
+            panel.outputs,
+            trigger_mode="multiple",  # the previous event may not have ended yet
+            concurrency_id="pipeline",
+            concurrency_limit=1,
+            show_progress="minimal",  # shows the queue position
+            show_progress_on=panel.position,
+            api_visibility="private",
+        )
+        run.failure(self.report_refusal, key, panel.outputs, trigger_mode="multiple", **UNQUEUED)
+        return run
 
     def _connect_results(self) -> None:
         layout, panel = self.layout, self.layout.results
         key = layout.visitor
-        panel.timer.tick(self.refresh, key, panel.outputs, **UNQUEUED)
+        panel.timer.tick(self.poll, key, panel.outputs, **UNQUEUED)
         retries = [block.retry for block in (panel.status, panel.videos, panel.picture)]
         gr.on(retries, self.refresh, key, panel.outputs, trigger_mode="always_last", **UNQUEUED)
         outputs = [*self._form.outputs, *panel.outputs]
         panel.history.select(self.load_result, key, outputs, js=_SHOW_RESULT, **UNQUEUED)
         if clicks := [video.click for _, video in layout.example_videos.values()]:
-            inputs = [key, layout.model]
+            inputs = [key, layout.motion_prompt, layout.model]
             gr.on(clicks, self.load_example, inputs, outputs, js=_SHOW_EXAMPLE, **UNQUEUED)

@@ -127,7 +127,7 @@ def _substitute_grid(
             f"{model} was not trained on {quote_value(column)} with the motion "
             f"{quote_value(rows[-1])}."
             for column, nearest in zip(columns, substitutes, strict=True)
-            if _parse_actions(nearest or "") != _parse_actions(row)
+            if parse_actions(nearest or "") != parse_actions(row)
         ]
     replacements = [
         f"{model} does not know {quote_value(truncate_text(typed, MAX_QUOTED_CHARS))}, "
@@ -138,6 +138,6 @@ def _substitute_grid(
     return "\n".join(columns), "\n".join(rows), [*replacements, *notes]
 
 
-def _parse_actions(motion: str) -> list[tuple[str, str]]:
+def parse_actions(motion: str) -> list[tuple[str, str]]:
     """Return the actions and directions of a motion prompt, whichever character it names."""
     return [(each.action, each.direction) for each in parse_prompt(motion).motions]

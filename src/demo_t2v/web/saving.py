@@ -71,7 +71,8 @@ class VideoSaver:
 
     model: ServedModel
     folder: OutputFolder
-    files: list[Path] = field(default_factory=list)
+    names: dict[int, str] = field(default_factory=dict)
+    """The file name of each saved video, by its index among the request's videos."""
     problem: str = ""
 
     def save_videos(
@@ -80,6 +81,7 @@ class VideoSaver:
         config: InferenceConfig,
         jobs: Sequence[Job],
         videos: Sequence[GeneratedVideo],
+        first_index: int,
     ) -> None:
         """Save the videos of `jobs` with their records. No existing file is replaced or moved."""
         with self._record_failure():
@@ -89,7 +91,7 @@ class VideoSaver:
             request = resolve_request(config, jobs, extra_settings=weights, model=self.model.info)
             plan = plan_videos(request, self.folder, allow_variants=True)
             self.folder.prepare(plan.shared["settings"])
-            for job, video in zip(request.jobs, videos, strict=True):
+            for index, (job, video) in enumerate(zip(request.jobs, videos, strict=True)):
                 # Write it even if the plan keeps a file, which may be an earlier release's video.
                 outcome, record = runner.write(replace(video, job=job), self.folder, plan)
                 if outcome == "made":
@@ -97,17 +99,19 @@ class VideoSaver:
                     stored = self.folder.read_records(name).get(name, {})
                     if stored.get("sha256") != record["sha256"]:  # not a repeated request
                         self.folder.append_record(record)
-                    self.files.append(self.folder.path / name)
+                    self.names[first_index + index] = name
 
-    def save_grid(self, sheet: Path) -> None:
-        """Save a grid's contact sheet next to its videos."""
+    def save_grid(self, sheet: Path) -> str:
+        """Save a grid's contact sheet next to its videos, and return its name or ""."""
 
         def copy(target: Path) -> None:
             shutil.copyfile(sheet, target)
 
-        if self.files:
+        if self.names:
             with self._record_failure():
-                save_contact_sheet(self.files[0], copy)
+                first = self.folder.path / self.names[min(self.names)]
+                return save_contact_sheet(first, copy).name
+        return ""
 
     @contextmanager
     def _record_failure(self) -> Iterator[None]:

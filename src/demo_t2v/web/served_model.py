@@ -9,9 +9,15 @@ from typing import Any
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError
+from demo_t2v.diffusion.caching import CacheConfig
+from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference.placement import Placement
+from demo_t2v.inference.prompt_embeds import check_separate_guidance
 from demo_t2v.inference.request import build_manifest_settings
+from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
 from demo_t2v.web.form import FormSpec
+from demo_t2v.web.request import GenerationRequest
 from demo_t2v.weights.model import ModelInfo, VideoPipeline
 
 
@@ -39,6 +45,23 @@ class ServedModel:
     def vocabulary(self) -> Vocabulary | None:
         """The model's training vocabulary, if it has one."""
         return getattr(self.pipeline, "vocabulary", None)
+
+    def check_request(self, request: GenerationRequest) -> None:
+        """Raise UserError if the model cannot generate a request, without using the pipeline."""
+        strength = request.motion_strengths[-1]
+        config = self.info.resolve_config(request.to_config(self.config, strength))
+        jobs = convert_speed_to_adverb(request.make_jobs(self.config, strength), self.info, config)
+        check_separate_guidance(jobs, config, self.info)
+        if config.cache is None:
+            return
+        try:
+            scheduler = self.scheduler
+            if config.scheduler is not None:
+                scheduler = make_scheduler(config.scheduler, scheduler.config)
+            cache = CacheConfig(config.cache, config.cache_interval)
+            cache.check(scheduler, config.num_inference_steps)
+        except ValueError as error:
+            raise ConfigError(" ".join(str(error).split())) from None
 
     @cached_property
     def weight_settings(self) -> Mapping[str, Any]:

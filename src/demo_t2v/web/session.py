@@ -30,6 +30,7 @@ from demo_t2v.inference.runner import CancelledError
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
+from demo_t2v.web.motion_suggestions import remove_competing_actions
 from demo_t2v.web.request import GenerationRequest, Tab
 from demo_t2v.web.routing import AUTO, route_form
 from demo_t2v.web.served_model import ServedModel
@@ -111,11 +112,16 @@ class GenerationSession:
         return [*self.selectable.values()] or [self._default]
 
     def read_form(self, selection: str | None, tab: Tab, *form: Any) -> GenerationRequest:
-        """Build the request for the selected model. Raises RequestError for an invalid value."""
-        if not self.selectable:
-            return self.limits.read_form(tab, *form, motion_words=self.motion_words)
-        limits = {name: model.limits for name, model in self.selectable.items()}
-        return route_form(limits, selection or AUTO, tab, *form)
+        """Build the request for the selected model. Raises UserError if it is invalid."""
+        if self.selectable:
+            limits = {name: model.limits for name, model in self.selectable.items()}
+            request = route_form(limits, selection or AUTO, tab, *form)
+        else:
+            request = self.limits.read_form(tab, *form, motion_words=self.motion_words)
+        model = self.get_model(request.model)
+        request = remove_competing_actions(request, model.config)
+        model.check_request(request)
+        return request
 
     def run(
         self,
@@ -128,11 +134,12 @@ class GenerationSession:
         Args:
             request: The request.
             on_update: Called after each step.
-            is_cancelled: Polled after each step. If it returns True, the temporary files are
-                deleted.
+            is_cancelled: Polled after each step. If it returns True, the result holds only the
+                videos that have been saved.
 
         Raises:
-            CancelledError: If the request was canceled or the session was closed.
+            CancelledError: If the request was canceled or the session was closed, and no video
+                has been saved.
             ConfigError: If the model does not support the settings, such as the video size.
             ArithmeticError: If the computation overflows.
         """

@@ -22,7 +22,8 @@ def get_launch_options() -> dict[str, Any]:
     hosts.
     """
     folder = Path(__file__).parent
-    script = "".join((folder / name).read_text("utf-8") for name in ("page.js", "timeline.js"))
+    scripts = ("page.js", "undo.js", "timeline.js")
+    script = "".join((folder / name).read_text("utf-8") for name in scripts)
     return {
         "theme": _build_theme(),
         "css_paths": [folder / "page.css"],

@@ -9,7 +9,8 @@ window.timeline = (() => {
   const format = (rows) => rows.map(([frame, motion]) => `${frame}: ${motion}`).join("; ");
   const OTHER_FORMAT = /[|;[{\n"]|\d\S*:(?!\d)/;
   let waiting; // an addition that needs the server's reading of a timeline in another format
-  let copied; // the prompt before the current edit, which rows may hold a copy of
+  let copy; // the first row, as long as it is an untouched copy of the prompt
+  let clicked; // the text at the last click on a one-click motion
 
   // Splits `0: walks; 8: jumps` into rows. Any other format has none.
   const split = (text) => {
@@ -36,60 +37,63 @@ window.timeline = (() => {
     });
   };
 
-  const draw = (text = getBox()?.value ?? "") => {
+  // A prompt may contain the separators of a timeline.
+  const copyPrompt = () => getPrompt()?.value.replace(/[;|\n]|:(?!\d)/g, ",").trim() ?? "";
+
+  const draw = () => {
+    if (!getBox()) return;
+    const text = getBox().value;
     if (text !== format(readRows())) show(split(text));
+    if (text.split(";")[0] !== copy) copy = undefined;
+    find("#undo-motion")?.toggleAttribute("data-available", Boolean(edits.getReplaced(getBox(), "suggestion")));
+  };
+
+  const followPrompt = () => {
+    draw();
+    const row = `0: ${copyPrompt()}`;
+    if (!getBox() || !copy || !copyPrompt() || row === copy) return;
+    const rest = getBox().value.slice(copy.length);
+    copy = row;
+    edits.setText(getBox(), row + rest, "copy");
   };
 
   const write = (rows) => {
     show(rows);
-    setText(format(rows));
+    edits.setText(getBox(), format(rows));
   };
 
-  const setText = (text) => {
-    getBox().value = text;
-    getBox().dispatchEvent(new Event("input", { bubbles: true }));
-  };
+  const refuse = (problem) => { find("#timeline-problem").textContent = problem; };
 
-  // Returns the rows to which a motion can be added, or nothing if the server has to read the text first.
+  // Returns the rows to which a motion can be added, which are none if the text has no such form.
+  // Returns null if the server has to read the text first.
   const getNumberedRows = () => {
     const text = getBox().value, rows = readRows(), check = find("#timeline-check [data-frames]").dataset;
     if (rows.length && !rows.some(([frame]) => frame.endsWith("s"))) return rows;
-    if (!OTHER_FORMAT.test(text)) return [["0", text.trim() || getPrompt().value.trim()]];
+    if (!OTHER_FORMAT.test(text)) return [["0", text.trim() || copyPrompt()]];
     const hex = [...new TextEncoder().encode(text)].map((byte) => byte.toString(16).padStart(2, "0")).join("");
-    const converted = check.text === hex ? split(check.rows) : [];
-    return converted.length ? converted : null;
+    return check.text === hex ? split(check.rows) : null;
   };
 
   // Starts a new row in the middle of the last segment that has more than one frame.
-  const add = (motion = "") => {
+  const add = () => {
     const rows = getNumberedRows();
-    waiting = rows ? null : { text: getBox().value, motion };
+    waiting = rows ? undefined : getBox().value;
     if (!rows) return;
+    const { noRows, noFrame } = find("#timeline-problem").dataset;
+    if (!rows.length) return refuse(noRows);
     const starts = rows.map(([frame]) => Math.floor(Number(frame)) || 0);
     const ends = [...starts.slice(1), Number(find("#timeline-check [data-frames]").dataset.frames)];
     const index = starts.findLastIndex((start, i) => ends[i] - start > 1);
-    const button = find("#timeline .timeline-rows + button");
-    if (index < 0) {
-      button.dataset.problem = "Every frame has a motion. Increase Frames to add another.";
-      return;
-    }
-    rows.splice(index + 1, 0, [`${Math.ceil((starts[index] + ends[index]) / 2)}`, motion]);
+    if (index < 0) return refuse(noFrame);
+    if (!getBox().value.trim() && rows[0][1]) copy = format(rows);
+    rows.splice(index + 1, 0, [`${Math.ceil((starts[index] + ends[index]) / 2)}`, ""]);
     write(rows);
-    if (!motion) getLines()[index + 1].querySelectorAll("input")[1].focus({ preventScroll: true });
+    getLines()[index + 1].querySelectorAll("input")[1].focus({ preventScroll: true });
   };
 
-  // A suggested motion replaces a single motion, but extends a timeline.
-  const suggest = (motion) => {
-    const rows = readRows(), empty = rows.find((row) => !row[1].trim());
-    if (empty) {
-      empty[1] = motion;
-      write(rows);
-    } else if (rows.length > 1 || (!rows.length && OTHER_FORMAT.test(getBox().value))) {
-      add(motion);
-      waiting = null; // the request is about to use the text as it is
-    } else {
-      setText(motion);
-    }
+  // Shows the motion prompt of an accepted one-click motion, unless the user has typed since the click.
+  const accept = (text) => {
+    if (getBox() && getBox().value === clicked) edits.setText(getBox(), text, "suggestion");
   };
 
   // Gradio mounts the box whenever a tab shows it, before or after the rows, and reports no change.
@@ -97,23 +101,22 @@ window.timeline = (() => {
   new MutationObserver(() => {
     if (mounted === getBox()) return;
     mounted = getBox();
-    if (mounted) draw();
+    followPrompt();
   }).observe(document, { childList: true, subtree: true });
 
   addEventListener("input", ({ target }) => {
-    delete find("#timeline [data-problem]")?.dataset.problem;
+    find("#timeline-problem")?.replaceChildren();
     if (target === getBox()) draw();
-    else if (target.closest(".timeline-row")) setText(format(readRows()));
-    else if (target === getPrompt() && target.value.trim() && getBox()) {
-      const rows = readRows(), prompt = target.value.trim();
-      if (rows.some((row) => row[1] === copied)) write(rows.map(([at, motion]) => [at, motion === copied ? prompt : motion]));
-      copied = prompt;
-    }
-  });
-  addEventListener("focusin", ({ target }) => {
-    if (target === getPrompt()) copied = target.value.trim() || copied;
+    else if (target === getPrompt()) followPrompt();
+    else if (target.closest(".timeline-row")) edits.setText(getBox(), format(readRows()), "row");
   });
   addEventListener("click", ({ target }) => {
+    if (target.closest("[data-result], .example-videos button")) copy = undefined;
+    if (target.closest("#motions button")) clicked = getBox().value;
+    if (target.matches("#undo-motion button")) {
+      find("#motions button:enabled")?.focus({ preventScroll: true }); // this button is about to vanish
+      edits.undo(getBox());
+    }
     if (!target.matches("#timeline button")) return;
     const index = getLines().indexOf(target.parentElement);
     if (index < 0) return add();
@@ -125,5 +128,5 @@ window.timeline = (() => {
     if (key === "Enter" && !isComposing && target.matches(".timeline-row input")) submitTab();
   });
 
-  return { draw, suggest, resume: () => waiting && waiting.text === getBox()?.value && add(waiting.motion) };
+  return { draw: followPrompt, accept, resume: () => waiting !== undefined && waiting === getBox()?.value && add() };
 })();

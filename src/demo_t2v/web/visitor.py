@@ -14,6 +14,7 @@ from demo_t2v.core.limits import MAX_VISITORS
 from demo_t2v.web.examples import ShownExample
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, History
+from demo_t2v.web.request import GenerationRequest
 
 _VISITOR_LIFETIME: Final = 3600.0
 """Seconds after which the state of a closed browser tab is discarded."""
@@ -34,6 +35,8 @@ class Event(Enum):
     """An action of the visitor, or a report from the queue or the generation."""
 
     SUBMIT = auto()
+    REFUSE = auto()
+    """The form is invalid, so its request is never queued."""
     DROP = auto()
     """The queue refused or lost the request."""
     START = auto()
@@ -49,6 +52,7 @@ _BUSY_STATES: Final = frozenset({State.QUEUED, State.RUNNING})
 _RESTING_STATES: Final = frozenset(State) - _BUSY_STATES
 _TRANSITIONS: Final[Mapping[Event, tuple[Collection[State], State]]] = {
     Event.SUBMIT: (_RESTING_STATES, State.QUEUED),
+    Event.REFUSE: (_RESTING_STATES, State.FAILED),
     Event.DROP: ({State.QUEUED}, State.FAILED),
     Event.START: ({State.QUEUED}, State.RUNNING),
     Event.PROGRESS: ({State.RUNNING}, State.RUNNING),
@@ -67,6 +71,10 @@ class Visitor:
     state: State = State.IDLE
     ticket: str = ""
     """Identifies the latest request, so that late events of an earlier one are ignored."""
+    request: GenerationRequest | None = None
+    """The latest request, which was validated before it was queued."""
+    generating: set[str] = field(default_factory=set)
+    """The tickets whose generation has not ended. A stopped one may still deliver videos."""
     progress: StepUpdate | None = None
     """The latest step of the running request, with the newest previews."""
     error: str = ""
@@ -75,6 +83,8 @@ class Visitor:
     """A message that stays until the next request."""
     shown: GenerationResult | ShownExample | None = None
     """What the results panel shows, or None for its initial content."""
+    kept: GenerationResult | None = None
+    """What the latest request had saved when it was stopped."""
     history: History = field(default_factory=History)
     revision: int = 0
     """Counts the changes, so that the page can recognize a reply that arrives too late."""
@@ -95,19 +105,28 @@ class Visitor:
         """Return True if the request with this ticket should keep generating."""
         return (self.state, self.ticket) == (State.RUNNING, ticket)
 
-    def submit(self, notice: str = "") -> str:
+    def submit(self, request: GenerationRequest, notice: str = "") -> str:
         """Begin a request and return its ticket, or return "" if another one is unfinished."""
         ticket, now = secrets.token_hex(8), time.monotonic()
         changes = {"ticket": ticket, "notice": notice, "progress": None, "submitted": now}
-        return ticket if self._handle(Event.SUBMIT, None, **changes) else ""
+        is_accepted = self._handle(Event.SUBMIT, None, request=request, kept=None, **changes)
+        return ticket if is_accepted else ""
+
+    def refuse(self, reason: str, notice: str = "") -> bool:
+        """Report an invalid form, or return False if another request is unfinished."""
+        return self._handle(Event.REFUSE, None, error=reason, notice=notice)
 
     def drop(self, reason: str) -> None:
         """Fail a request that the queue has refused or lost."""
         self._handle(Event.DROP, None, error=reason)
 
-    def start(self, ticket: str) -> bool:
-        """Mark a request as running, or return False if it is no longer wanted."""
-        return self._handle(Event.START, ticket)
+    def start(self, ticket: str) -> GenerationRequest | None:
+        """Mark a request as running and return it, or return None if it is no longer wanted."""
+        with self.lock:
+            if not self._handle(Event.START, ticket):
+                return None
+            self.generating.add(ticket)
+            return self.request
 
     def report(self, ticket: str, step: StepUpdate) -> None:
         """Record the progress of a request."""
@@ -115,12 +134,14 @@ class Visitor:
         self._handle(Event.PROGRESS, ticket, progress=replace(step, previews=previews))
 
     def finish(self, ticket: str, result: GenerationResult) -> None:
-        """Show a result and add it to the history, or discard it if its request was stopped."""
+        """Show a result and add it to the history. A stopped one is kept only if it was saved."""
         with self.lock:
-            if self._handle(Event.FINISH, ticket, shown=result):
-                self.history = self.history.add(result)
-            else:
+            if not self._handle(Event.FINISH, ticket, shown=result) and not result.saved_names:
                 History((result,)).delete_files()
+                return
+            self._update(history=self.history.add(result))
+            if (self.state, self.ticket) == (State.STOPPED, ticket):
+                self._update(shown=result, kept=result)
 
     def fail(self, ticket: str, reason: str) -> None:
         """Fail a running request."""
