@@ -71,6 +71,8 @@ def test_saved_videos_equal_those_of_the_displayed_command(session, model, tmp_p
         reproduced += [read_video(tmp_path / file)[0].tobytes() for file in files]
     shown = [read_video(files.mp4)[0].tobytes() for files in result.videos]
     assert {*saved, *shown} <= {*reproduced}
+    assert {*result.saved_names} == {file.name for file in DEFAULT_FOLDER.glob("*.mp4")}
+    assert [files.mp4.name for files in result.videos] == result.saved_names[: len(shown)]
     assert bool([*DEFAULT_FOLDER.glob("grid*.mp4")]) == (tab == "grid")
 
 
@@ -192,6 +194,9 @@ def test_a_video_that_cannot_be_saved_is_still_shown(
     assert "was not saved" in status
     assert ("secret" in status) == is_owner
     assert get_result(page).files_exist
+    history = page.requests.refresh(HTTP, KEY)[page.layout.results.history]
+    assert "All videos" not in history
+    assert "· not saved" in history
 
 
 def test_saving_continues_after_the_folder_is_deleted(session):

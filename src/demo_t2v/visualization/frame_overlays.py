@@ -15,7 +15,7 @@ from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import encode_gif
-from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid
+from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid, wrap_text
 from demo_t2v.visualization.normalized_flow import estimate_flow
 
 HEIGHT: Final = 160
@@ -27,6 +27,7 @@ EXPLANATION_COLUMNS: Final = 8
 _FIGURE_HEIGHT: Final = 256
 _FIGURE_COLUMNS: Final = 4
 _FIGURE_FONT_SIZE: Final = 26
+_TITLE_SCALE: Final = 0.55  # `wrap_text` measures text in a font of about this relative size
 
 _FLOW_CELLS: Final = 6  # along the shorter side of a frame; each cell gets at most one arrow
 _ARROW_GAIN: Final = 3.0  # arrow length relative to the displacement between two frames
@@ -71,7 +72,10 @@ def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Ima
 
 
 def draw_attention(
-    frames: Frames, attention: Sequence[NDArray[np.float32]], labels: Sequence[str] = ()
+    frames: Frames,
+    attention: Sequence[NDArray[np.float32]],
+    labels: Sequence[str] = (),
+    titles: Sequence[str] = (),
 ) -> Image.Image:
     """Draw each attention map as a heatmap over a row of video frames.
 
@@ -81,6 +85,7 @@ def draw_attention(
         labels: One heading per map. If labels are given, the image also includes frame numbers, the
             value range of each row and a color bar. Without labels, the image is an RGBA grid with
             transparent gaps.
+        titles: Lines above a labeled figure, each of which is shortened to the figure's width.
     """
     if not labels:
         indices = _select_frame_indices(len(frames))
@@ -95,7 +100,10 @@ def draw_attention(
         for label, maps in zip(labels, attention, strict=True)
     ]
     legend = draw_color_bar("Row minimum", "Row maximum", _FIGURE_FONT_SIZE)
-    return _compose_figure(rows, headings, indices, legend)
+    figure = _compose_figure(rows, headings, indices, legend)
+    width = round(figure.width * _TITLE_SCALE)
+    lines = [line for title in titles for line in wrap_text(title, width, 1)]
+    return make_image_grid([*([_render_text(line)] for line in lines), [figure]])
 
 
 def draw_flow_row(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -14,30 +13,23 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import get_label
-from demo_t2v.core.errors import VideoError
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
-from demo_t2v.data.video.images import read_image_size
 from demo_t2v.inference.grid import PromptGrid
-from demo_t2v.inference.input_images import describe_crop
 from demo_t2v.inference.jobs import GeneratedVideo, Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
-    warn_about_distilled_schedule,
-    warn_about_lora_schedule,
-    warn_about_negative_prompts,
 )
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
-from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb, warn_about_size
-from demo_t2v.inference.workload import warn_about_unused_options
+from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
 from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.step_attention import AttentionRecorder
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
+from demo_t2v.web.notes import collect_notes
 from demo_t2v.web.request import MAX_VIDEOS, GenerationRequest
 from demo_t2v.web.saving import VideoSaver
 from demo_t2v.web.served_model import ServedModel
@@ -85,7 +77,7 @@ class GenerationTask:
         get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
         batches = self._plan_batches()
         all_jobs = [job for _, jobs in batches for job in jobs]
-        warnings = self._collect_warnings(all_jobs)
+        notes = [*self.request.notes, *collect_notes(self.model, self.request)]
         config = get_model_info(self.pipeline).resolve_config(self.config)
         with record_truncations() as truncations:
             try:
@@ -99,8 +91,12 @@ class GenerationTask:
         negative = config.negative_prompt  # a setting of the server, which visitors cannot shorten
         if not is_demo_pipeline(self.pipeline):
             negative = self.pipeline.clean_text(negative)
-        warnings += dict.fromkeys(message for prompt, message in truncations if prompt != negative)
+        notes += [message for prompt, message in truncations if prompt != negative]
         videos = self._videos
+        if any(video.has_lost_audio for video in videos):
+            notes.append("The audio has NaN or infinite values, so the video has no sound.")
+        if self.model.placement.level:
+            notes.append("Memory ran out, so the server retried with slower CPU offloading.")
         missing = len(all_jobs) - len(videos)
         command = self.request.format_command(self.model.config)
         if (grid := self.request.grid) and not missing:
@@ -110,7 +106,7 @@ class GenerationTask:
                 self._write_video_files(number, video) for number, video in enumerate(videos)
             )
         result = GenerationResult(
-            request=replace(self.request, notes=(*self.request.notes, *warnings)),
+            request=replace(self.request, notes=tuple(dict.fromkeys(notes))),
             folder=self.folder,
             videos=files,
             picture=None if missing else self._write_figure([video.frames for video in videos]),
@@ -149,26 +145,6 @@ class GenerationTask:
         if not self._saved_names:
             self._check_cancelled()
 
-    def _collect_warnings(self, jobs: Sequence[Job]) -> list[str]:
-        """Return the CLI's warnings about the settings, with form labels instead of flags."""
-        model = self.model.info
-        config = get_model_info(self.pipeline).resolve_config(self.config)
-        warnings: list[str] = []
-        warn_about_size(model, config, warnings.append, _quote_label, jobs)
-        warn_about_unused_options(config, warnings.append, _quote_label)
-        warn_about_negative_prompts(
-            self.pipeline, jobs, config, warnings.append, _quote_label("guidance_scale")
-        )
-        if not is_demo_pipeline(self.pipeline):
-            warn_about_lora_schedule(self.pipeline, config, warnings.append, _quote_label)
-            warn_about_distilled_schedule(self.pipeline, config, warnings.append, _quote_label)
-        if config.image:
-            with suppress(OSError, VideoError):  # reported when the image is loaded
-                width, height = read_image_size(Path(config.image))
-                if crop := describe_crop(width, height, (config.height, config.width)):
-                    warnings.append(f"{get_label('image')}: {crop}.")
-        return warnings
-
     def _plan_batches(self) -> list[tuple[float, Sequence[Job]]]:
         """Return the motion strength and jobs of each batch."""
         request, base = self.request, self.model.config
@@ -186,7 +162,7 @@ class GenerationTask:
         """Generate one batch of videos. `batch` is its index, and `batches` is the total count."""
         requested = self.request.to_config(self.model.config, strength)
         config = get_model_info(self.pipeline).resolve_config(requested)
-        effective = convert_speed_to_adverb(jobs, self.model.info, config)
+        effective = convert_speed_to_adverb(jobs, self.model.info, config, lambda _: None)
         runner = Runner(self.pipeline, config, max_pending=0, placement=self.model.placement)
         runner.reduced_batch_sizes = self._reduced_batch_sizes  # shared by this request's batches
         recorder = (
@@ -271,14 +247,11 @@ class GenerationTask:
         if self.request.tab == "compare":
             figure = draw_flow(videos, COMPARE_LABELS)
         elif self.request.shows_attention:
-            figure = draw_attention(videos[0], self.attention, self._attention_labels)
+            prompt, motion = self.request.prompt, self.request.motion_prompt
+            titles = (f"Prompt: {prompt}", f"Motion prompt: {motion or 'same as the prompt'}")
+            figure = draw_attention(videos[0], self.attention, self._attention_labels, titles)
         else:
             return None
         file = self.folder / f"demo-seed-{self.request.seed}-{self.request.tab}.webp"
         figure.save(file, quality=90)
         return file
-
-
-def _quote_label(key: str) -> str:
-    """Name an option by the label of its form field."""
-    return f"“{get_label(key)}”"

@@ -137,6 +137,8 @@ def _substitute_grid(
         for typed, used in zip([*prompts, *motions], [*columns, *rows], strict=True)
         if typed != used
     ]
+    for prompt, motion in product(prompts, motions):
+        notes += substitute_prompt(model, prompt, motion, config).reasons
     return "\n".join(columns), "\n".join(rows), [*replacements, *notes]
 
 

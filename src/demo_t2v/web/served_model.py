@@ -50,7 +50,8 @@ class ServedModel:
         """Raise UserError if the model cannot generate a request, without using the pipeline."""
         strength = request.motion_strengths[-1]
         config = self.info.resolve_config(request.to_config(self.config, strength))
-        jobs = convert_speed_to_adverb(request.make_jobs(self.config, strength), self.info, config)
+        jobs = request.make_jobs(self.config, strength)
+        convert_speed_to_adverb(jobs, self.info, config, lambda _: None)
         check_separate_guidance(jobs, config, self.info)
         if config.cache is None:
             return

@@ -85,12 +85,16 @@ def _find_lora_record(source: str) -> LoraRecord | None:
 
 
 def convert_speed_to_adverb(
-    jobs: Sequence[Job], model: ModelInfo, config: ResolvedConfig
+    jobs: Sequence[Job],
+    model: ModelInfo,
+    config: ResolvedConfig,
+    notify: Callable[[str], object] = warn_once,
+    name_option: Callable[[str], str] = get_flag,
 ) -> Sequence[Job]:
     """Express each job's `speed` by adding "slowly" or "quickly" to its prompt.
 
     This conversion applies only to models that have a grammar but no speed calibration. For all
-    other models, the jobs are returned unchanged.
+    other models, the jobs are returned unchanged. `notify` gets a warning if a speed is inexact.
 
     Raises:
         SpeedError: If the speed is malformed, or if a job's prompt has no action that moves the
@@ -115,7 +119,9 @@ def convert_speed_to_adverb(
             for parsed_motion in reversed(parse_prompt(plain).motions or [Motion()]):
                 action = grammar.find_nearest_motion(character, parsed_motion).action
                 if base_speed := grammar.characters[character][action]:
-                    adverb = _find_nearest_adverb(speed, base_speed, name, config)
+                    adverb = _find_nearest_adverb(
+                        speed, base_speed, name, config, notify, name_option
+                    )
                     end = parsed_motion.end or len(plain)
                     plain = f"{plain[:end]} {adverb}".rstrip() + plain[end:]
                     adjusted.append(action)
@@ -148,7 +154,14 @@ def convert_speed_to_adverb(
     ]
 
 
-def _find_nearest_adverb(speed: str, base_speed: int, model: str, config: ResolvedConfig) -> str:
+def _find_nearest_adverb(
+    speed: str,
+    base_speed: int,
+    model: str,
+    config: ResolvedConfig,
+    notify: Callable[[str], object],
+    name_option: Callable[[str], str],
+) -> str:
     """Return the adverb whose speed in the training data is closest to the requested `speed`.
 
     `base_speed` is the speed of the action without an adverb, in pixels per frame.
@@ -165,8 +178,10 @@ def _find_nearest_adverb(speed: str, base_speed: int, model: str, config: Resolv
     adverb = min(pixels, key=lambda key: abs(math.log(pixels[key] / max(target_speed, 1e-3))))
     if not math.isclose(pixels[adverb], target_speed):
         trained = ", ".join(f"{value:g}px" for value in sorted(set(pixels.values())))
-        warn_once(
-            f"Using {pixels[adverb]:g}px per frame for --speed {speed}, the closest of the speeds "
-            f"that {model} was trained on for this action ({trained})."
+        option = f"{name_option('speed')} {speed}"
+        effect = "" if adverb else " That is the normal speed, so the action is unchanged."
+        notify(
+            f"Using {pixels[adverb]:g}px per frame for {option}, the closest of the speeds that "
+            f"{model} was trained on for this action ({trained}).{effect}"
         )
     return adverb

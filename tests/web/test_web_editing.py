@@ -1,0 +1,345 @@
+"""Browser tests of typed text, notes and saved files. Text is typed key by key."""
+
+import re
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from demo_t2v.core.shell import split_command
+from demo_t2v.data.video import read_video
+from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.web.examples import EXAMPLE_SEED, TINY_EXAMPLES
+from demo_t2v.web.generation import GenerationTask
+from demo_t2v.web.saving import SavePolicy
+from helpers import in_process
+from helpers.browser import Visitor, chromium, delayed, needs_chromium, reset_after_failure, served
+
+expect = pytest.importorskip("playwright.sync_api").expect
+pytestmark = [needs_chromium, pytest.mark.slow]
+
+DOG = "a dog in the park"
+TIMELINE = "0: a dog walks; 8: a dog jumps"
+SMALL = {"Steps": 1, "Width": 32, "Height": 32}
+
+
+@pytest.fixture(scope="module")
+def out(tmp_path_factory):
+    return tmp_path_factory.mktemp("saved")
+
+
+@pytest.fixture(scope="module")
+def window(tmp_path_factory, out):
+    folder, saving = tmp_path_factory.mktemp("page"), SavePolicy(out, is_private=True)
+    with served(folder, model_selector=True, saving=saving) as address, chromium() as browser:
+        context = browser.new_context(viewport={"width": 1280, "height": 1000})
+        context.add_init_script("document.addEventListener('play', e => e.target.pause(), true)")
+        visitor = Visitor(context.new_page(), address)
+        visitor.page.on("response", lambda r: r.status < 500 or visitor.errors.append(r.url))
+        yield visitor
+
+
+@pytest.fixture
+def visitor(window, request):
+    """The shared page, in the Motion control tab with small settings and no motion prompt."""
+    window.page.get_by_role("radio", name="Auto").check()
+    window.tab("Motion control")
+    window.settings(Steps=2)
+    button(window, "Reset settings").click()
+    expect(window.field("Steps")).to_have_value("")
+    window.settings(**SMALL, Prompt=DOG)
+    with reset_after_failure(request, window):
+        yield window
+    errors, window.errors = window.errors, []
+    assert errors == []
+
+
+@pytest.fixture
+def hold(monkeypatch):
+    """`hold.before(name, n)` holds the nth call of a `GenerationTask` method until `release`."""
+    reached, released = threading.Event(), threading.Event()
+
+    def before(name, number):
+        method, calls = getattr(GenerationTask, name), []
+
+        def wait_and_call(*arguments):
+            calls.append(name)
+            if len(calls) == number:
+                reached.set()
+                released.wait()
+            return method(*arguments)
+
+        monkeypatch.setattr(GenerationTask, name, wait_and_call)
+
+    def wait(visitor):
+        for _ in range(1200):
+            if reached.is_set():
+                return
+            visitor.page.wait_for_timeout(100)
+        pytest.fail("The generation did not get that far.")
+
+    yield SimpleNamespace(before=before, wait=wait, release=released.set)
+    released.set()
+
+
+def button(visitor, name):
+    return visitor.page.get_by_role("button", name=name, exact=True).first
+
+
+def type_into(visitor, label, text):
+    """Replace the text of a box, as a person does."""
+    visitor.field(label).select_text()
+    visitor.page.keyboard.press("Backspace")
+    visitor.page.keyboard.type(text)
+    expect(visitor.field(label)).to_have_value(text)
+
+
+def get_one_click_motion(visitor):
+    return visitor.page.locator("#motions button", has_text="a dog jumps")
+
+
+def start(visitor):
+    visitor.open_tab.locator("button.start").click()
+
+
+def submit(visitor, clicked=None):
+    """Click a button, by default the open tab's, and return the status once the request ends."""
+    status = visitor.status.locator("[data-revision]")
+    before = int(status.get_attribute("data-revision"))
+    (clicked or visitor.open_tab.locator("button.start")).click()
+    visitor.page.wait_for_function(
+        """before => {
+            const { revision, busy } = document.querySelector('#status [data-revision]').dataset;
+            return revision > before && busy === undefined;
+        }""",
+        arg=before,
+    )
+    expect(visitor.page.locator("button.start:disabled")).to_have_count(0)
+    return status.inner_text()
+
+
+def expect_motion(visitor, text):
+    expect(visitor.field("Motion prompt")).to_have_value(text)
+
+
+def list_names(visitor):
+    return visitor.panel.locator(".file-name").all_inner_texts()
+
+
+def list_history(visitor):
+    visitor.tab("History")
+    return visitor.open_tab.locator("[data-result]")
+
+
+def test_typed_rows_stay_while_the_prompt_is_retyped(visitor):
+    type_into(visitor, "Prompt", "a dog jumps")
+    type_into(visitor, "Motion prompt", TIMELINE)
+    for prompt in (DOG, "a dog walks in the park"):  # the second passes through the first row
+        type_into(visitor, "Prompt", prompt)
+        expect_motion(visitor, TIMELINE)
+    expect(visitor.field("Motion 2")).to_have_value("a dog jumps")
+    expect(visitor.page.locator(".timeline-head span:visible")).to_have_text(["Frame", "Motion"])
+
+
+@pytest.mark.parametrize("box", ["Motion", "Motion prompt"])
+def test_a_copied_row_follows_the_prompt_until_it_is_edited(visitor, box):
+    button(visitor, "Add motion").click()
+    visitor.page.keyboard.type("a cat")
+    type_into(visitor, "Prompt", "a cat runs; fast")
+    expect_motion(visitor, "0: a cat runs, fast; 8: a cat")
+    visitor.tab("Generate")
+    type_into(visitor, "Prompt", "a cat sits")
+    visitor.tab("Motion control")
+    expect_motion(visitor, "0: a cat sits; 8: a cat")
+    type_into(visitor, box, "a cat sits" if box == "Motion" else "0: a cat sits; 8: a cat")
+    type_into(visitor, "Prompt", "a cat sits down")
+    expect_motion(visitor, "0: a cat sits; 8: a cat")
+
+
+def test_a_speed_without_effect_gets_a_note_every_time(visitor):
+    type_into(visitor, "Prompt", "a tiger runs to the left in the forest")
+    visitor.settings(Frames=2, Seed=1)
+    assert "Speed" not in submit(visitor)
+    type_into(visitor, "Speed", "fast")
+    for _ in range(2):
+        assert re.search("“Speed” fast.*the action is unchanged", submit(visitor))
+    type_into(visitor, "Motion crossfade", "1")
+    assert "“Motion crossfade” has no effect without a timeline" in submit(visitor)
+    type_into(visitor, "Motion strength", "0")
+    assert "“Speed” has no effect with a motion strength of 0" in submit(visitor)
+
+
+@pytest.mark.parametrize("undo", ["key", "button"])
+def test_a_one_click_motion_can_be_undone(visitor, undo):
+    visitor.page.get_by_role("radio", name="toys").check()
+    visitor.settings(Frames=2)
+    type_into(visitor, "Prompt", prompt := "a cute dog runs quickly in the park")
+    type_into(visitor, "Motion prompt", "it dances slowly")
+    assert "Generated 'a dog in the park' instead" in submit(visitor, get_one_click_motion(visitor))
+    expect_motion(visitor, "a dog jumps")
+    if undo == "key":
+        visitor.field("Motion prompt").press("ControlOrMeta+z")
+    else:
+        button(visitor, "Undo one-click motion").click()
+    expect_motion(visitor, "it dances slowly")
+    expect(visitor.field("Prompt")).to_have_value(prompt)
+    expect(button(visitor, "Undo one-click motion")).to_be_hidden()
+    visitor.field("Motion prompt").press("ControlOrMeta+Shift+z")
+    expect_motion(visitor, "a dog jumps")
+
+
+def test_text_typed_after_a_one_click_motion_stays(visitor):
+    visitor.settings(Frames=2, Seed=31)
+    with delayed(visitor, "/run/", '"a dog jumps"') as wait:
+        get_one_click_motion(visitor).click()
+        held = wait()
+        type_into(visitor, "Motion prompt", "it sits")
+        held.continue_()
+    expect(visitor.status).to_contain_text("seed 31")
+    assert "--motion-prompt=a dog jumps" in visitor.command
+    expect_motion(visitor, "it sits")
+
+
+def test_a_click_that_cannot_be_applied_says_why(visitor):
+    type_into(visitor, "Motion prompt", "it walks; it jumps")
+    button(visitor, "Add motion").click()
+    expect(visitor.open_tab).to_contain_text("cannot be split into rows")
+    assert "cannot be split into rows" in submit(visitor, get_one_click_motion(visitor))
+    expect_motion(visitor, "it walks; it jumps")
+
+
+def test_a_refused_one_click_motion_changes_nothing(visitor):
+    type_into(visitor, "Motion prompt", TIMELINE)
+    type_into(visitor, "Motion strength", "9")
+    for _ in range(2):
+        assert "Motion strength must be" in submit(visitor, get_one_click_motion(visitor))
+    expect_motion(visitor, TIMELINE)
+    type_into(visitor, "Motion strength", "1")
+    assert "1 video in" in submit(visitor, get_one_click_motion(visitor))
+    expect_motion(visitor, f"{TIMELINE}; 12: a dog jumps")
+
+
+def test_toys_reports_the_action_that_a_typed_motion_replaces(visitor, out, tmp_path):
+    visitor.page.get_by_role("radio", name="toys").check()
+    visitor.settings(Frames=2)
+    type_into(visitor, "Prompt", "a dog runs in the park")
+    type_into(visitor, "Motion prompt", "it jumps")
+    assert "Removed the action from the prompt" in submit(visitor)
+    expect(visitor.field("Prompt")).to_have_value("a dog runs in the park")
+    _, *arguments = split_command(visitor.command)
+    assert arguments[1] == DOG
+    reproduced = tmp_path / in_process.run(tmp_path, *arguments).stdout.strip()
+    assert (read_video(reproduced)[0] == read_video(out / list_names(visitor)[0])[0]).all()
+
+
+def test_the_file_names_of_compare_say_off_and_on(visitor, out):
+    visitor.settings(Frames=2, Seed=7)
+    visitor.tab("Generate")
+    submit(visitor)  # the same video as with the motion branch on
+    visitor.tab("Compare")
+    assert "2 videos in" in submit(visitor)
+    records = OutputFolder(out).read_records()
+    for name, state, strength in zip(list_names(visitor), ("off", "on"), (0, 1), strict=True):
+        assert name.startswith(f"motion-{state}-a-dog")
+        assert records[name]["settings"]["motion_strength"] == strength
+
+
+def test_the_page_and_the_download_name_the_saved_file(visitor, out):
+    visitor.tab("Generate")
+    visitor.settings(Frames=2)
+    for seed in (81, 82):
+        type_into(visitor, "Seed", str(seed))
+        submit(visitor)
+        (name,) = list_names(visitor)
+        assert OutputFolder(out).read_records()[name]["seed"] == seed
+        with visitor.page.expect_download() as download:
+            visitor.panel.get_by_role("link", name="Download MP4").click()
+        assert download.value.suggested_filename == name
+    list_history(visitor).nth(1).click()
+    expect(visitor.status).to_contain_text("seed 81")
+    type_into(visitor, "Seed", "5")
+    button(visitor, "Last seed").click()
+    expect(visitor.field("Seed")).to_have_value("81")
+
+
+@pytest.mark.parametrize(
+    ("tab", "method", "kept"),
+    [("Compare", "_after_step", "1 of 2"), ("Generate", "_write_video_files", "3")],
+)
+def test_stop_shows_the_videos_that_were_kept(visitor, hold, out, tab, method, kept):
+    before = {*out.glob("*.mp4")}
+    visitor.tab(tab)
+    visitor.settings(Frames=2, Videos=3)
+    hold.before(method, 2)
+    start(visitor)
+    hold.wait(visitor)
+    visitor.stop()
+    hold.release()
+    expect(visitor.status).to_contain_text(f"Stopped. Kept {kept} videos")
+    expect(visitor.panel.locator("video:visible")).to_have_count(int(kept[0]))
+    assert {out / name for name in list_names(visitor)} == {*out.glob("*.mp4")} - before
+    seed = re.search(r"seed \d+", visitor.status.inner_text())[0]
+    expect(list_history(visitor).first).to_contain_text(seed)
+
+
+def test_a_field_of_another_tab_does_not_block_generate(visitor):
+    type_into(visitor, "Motion strength", "9")
+    type_into(visitor, "Motion prompt", "it jumps")
+    visitor.tab("Generate")
+    visitor.settings(Frames=2)
+    assert re.search("1 video in.*: Motion prompt, Motion strength", submit(visitor), re.S)
+    button(visitor, "Reset settings").click()
+    expect(visitor.field("Steps")).to_have_value("")
+    visitor.settings(**SMALL, Frames=2)
+    assert "ignores your" not in submit(visitor)
+
+
+def test_invalid_input_does_not_wait_and_notes_stay_with_their_visitor(visitor, hold):
+    other = visitor.popup(visitor.address)
+    other.settings(**SMALL, Frames=2)
+    type_into(visitor, "Prompt", "a deer runs")
+    visitor.settings(Frames=2)
+    hold.before("_after_step", 1)
+    start(visitor)
+    hold.wait(visitor)
+    joins = []
+    other.page.on("request", lambda sent: "/queue/join" in sent.url and joins.append(sent))
+    type_into(other, "Prompt", "")
+    assert "Enter a prompt" in submit(other)
+    type_into(other, "Prompt", DOG)
+    start(other)
+    expect(other.status).to_contain_text("queue: 1/1")
+    assert len(joins) == 1
+    hold.release()
+    expect(other.status).to_contain_text("1 video in")
+    expect(visitor.status).to_contain_text("instead of 'a deer runs'")
+    assert "deer" not in other.page.locator("#result").inner_html()
+    assert other.errors == []
+    other.page.close()
+
+
+def test_a_history_entry_replaces_the_preview(visitor, hold):
+    visitor.settings(Frames=2, Seed=121)
+    submit(visitor)
+    visitor.settings(Steps=7, Seed=122)
+    hold.before("_after_step", 7)
+    start(visitor)
+    preview = visitor.panel.get_by_alt_text("Preview of video 1")
+    expect(preview).to_be_visible()
+    list_history(visitor).first.click()
+    expect(visitor.field("Seed")).to_have_value("121")
+    expect(visitor.panel.locator("video")).to_be_visible()
+    expect(preview).to_be_hidden()
+    assert "--seed 121 " in visitor.command
+    hold.release()
+    expect(visitor.status).to_contain_text("seed 122")
+
+
+def test_an_example_keeps_typed_values(visitor):
+    typed = {"Steps": "3", "Frames per second": "5", "Motion prompt": "it dances"}
+    for label, text in typed.items():
+        type_into(visitor, label, text)
+    button(visitor, TINY_EXAMPLES[1].name).click()
+    expect(visitor.field("Seed")).to_have_value(str(EXAMPLE_SEED))
+    visitor.tab("Motion control")
+    assert {label: visitor.field(label).input_value() for label in typed} == typed
