@@ -23,7 +23,7 @@ from helpers import in_process
 from helpers.browser import served
 from helpers.program import assert_one_line
 from helpers.sensitive_model import save_sensitive_model
-from helpers.web_events import HTTP, KEY, create_page, restore_paths, submit
+from helpers.web_events import HTTP, KEY, create_page, find_submit_events, restore_paths, submit
 
 PRIVATE = SavePolicy(is_private=True)
 PROXIED = SimpleNamespace(headers=HTTP.headers | {"x-forwarded-for": "192.0.2.1"}, request=None)
@@ -71,6 +71,8 @@ def test_saved_videos_equal_those_of_the_displayed_command(session, model, tmp_p
         reproduced += [read_video(tmp_path / file)[0].tobytes() for file in files]
     shown = [read_video(files.mp4)[0].tobytes() for files in result.videos]
     assert {*saved, *shown} <= {*reproduced}
+    assert {*result.saved_names} == {file.name for file in DEFAULT_FOLDER.glob("*.mp4")}
+    assert [files.mp4.name for files in result.videos] == result.saved_names[: len(shown)]
     assert bool([*DEFAULT_FOLDER.glob("grid*.mp4")]) == (tab == "grid")
 
 
@@ -192,6 +194,9 @@ def test_a_video_that_cannot_be_saved_is_still_shown(
     assert "was not saved" in status
     assert ("secret" in status) == is_owner
     assert get_result(page).files_exist
+    history = page.requests.refresh(HTTP, KEY)[page.layout.results.history]
+    assert "All videos" not in history
+    assert "· not saved" in history
 
 
 def test_saving_continues_after_the_folder_is_deleted(session):
@@ -210,13 +215,15 @@ def test_visitors_get_only_their_own_files_and_no_server_path(model, tmp_path):
     ):
         config = http.get("/config").json()
         fields = {part["id"]: part["props"] for part in config["components"]}
-        event = next(e for e in config["dependencies"] if e["backend_fn"] and e["queue"])
+        event, queued = find_submit_events(config)
 
         def generate(key, prompt):
             form = {"Prompt": prompt, "Steps": "1"}
             inputs = [fields[number] for number in event["inputs"][1:]]
             data = [key, *(form.get(field.get("label"), field.get("value")) for field in inputs)]
             body = {"fn_index": event["id"], "data": data, "session_hash": key}
+            ticket = http.post("/gradio_api/run/predict", json=body).json()["data"][0]
+            body |= {"fn_index": queued["id"], "data": [key, ticket]}
             http.post("/gradio_api/queue/join", json=body).raise_for_status()
             return http.get("/gradio_api/queue/data", params={"session_hash": key}).text
 
