@@ -173,6 +173,9 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
             for name in ("base", "final-step-3")
         ]
         assert used == ["fast", ["fast", str(Path("run/final"))]]
+        (work / "fast.yaml").write_text("lora: fast\nmodel: model")
+        done = run(work, "compare 'a car' --steps 1 --run run --config fast.yaml --out out")
+        assert done.stderr.count("1 reused") == 4
 
 
 @pytest.mark.parametrize(

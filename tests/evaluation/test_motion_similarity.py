@@ -294,6 +294,22 @@ def test_run_without_usable_clips_gets_a_message(dataset, message):
     assert message in inform.call_args.args[0]
 
 
+def test_moved_run_uses_a_folder_only_if_it_has_the_trained_clips(tmp_path, flat_folder):
+    write_clips("clips", slide(), slide(seed=1))
+    config = adapter_training(flat_folder, tmp_path, train_dataset=FOLDER, num_steps=1)
+    config = config.model_copy(update={"log_dir": Path("run")})
+    config.log_dir.mkdir()
+    ConfigRecord(config, config, None, 0).write()
+    shutil.copytree("run", "moved")
+    assert len(find_run_references(RunFolder(Path("moved"))).clips) == 2
+    shutil.rmtree("clips")
+    write_clips("clips", slide(-2))
+    assert find_run_references(RunFolder(Path("moved"))) is None
+    with patch.object(run_clips, "inform") as inform:
+        assert len(find_run_references(RunFolder(Path("run"))).clips) == 1
+    assert "changed since training" in inform.call_args.args[0]
+
+
 @pytest.mark.usefixtures("quick_models")
 def test_compare_uses_the_clips_of_its_run_while_they_exist(tmp_path, flat_folder, caplog):
     clips = tmp_path / "private-clips"

@@ -76,7 +76,7 @@ def test_values_can_contain_commas_and_equal_signs():
     [
         ("none,runs/a/final,runs/a/previous-1/final", "none,a/final,previous-1/final"),
         ("x/old/a/final,x/new/a/final,org/name", "old/a/final,new/a/final,org/name"),
-        ("/home/me/x/a.bin,/home/me/y/a.bin,/home/me/z/b.bin", "x/a.bin,y/a.bin,b.bin"),
+        ("/mnt/c/Users/me/a.bin,/mnt/c/Users/you/a.bin", "a.bin (1),a.bin (2)"),
         ("/home/me/a.bin,/home/you/a.bin", "a.bin (1),a.bin (2)"),
     ],
 )
@@ -171,3 +171,21 @@ def test_option_that_the_model_ignores_is_refused(wan):
 
 def test_default_dtype_differs_from_another_dtype():
     assert len(merge("dtype=default,bfloat16", device="cpu")) == 2
+
+
+def test_equal_values_share_a_column_if_another_value_differs():
+    assert [column.label for column in merge("guidance=0,1,2")] == ["guidance=0", "guidance=2"]
+
+
+def test_negative_prompt_without_guidance_names_the_cause():
+    with pytest.raises(UserError, match="needs --guidance above 1"):
+        merge("negative=default,blurry", guidance_scale=1)
+
+
+def test_columns_share_the_tensors_of_a_lora(wan):
+    axes = ("lora=none,a.safetensors", "lora_strength=0.5,1")
+    sweep = make_sweep(*axes, prompt="a dog", lora="b.safetensors", **wan)
+    requests = resolve_columns(sweep, build_jobs).requests
+    loras = [lora for request in requests for lora in request.model.loras]
+    assert [lora.strength for lora in loras] == [1, 1, 0.5, 1, 1]
+    assert len({id(lora.states) for lora in loras}) == 2

@@ -122,6 +122,21 @@ def test_overwrite_ends_only_with_the_whole_command(plan, overwrite):
     assert generate(plan(["dog,"], "steps=1,2", overwrite=True)) == [1, 1]
 
 
+def test_interruption_spares_the_columns_that_got_no_video(plan):
+    generate(plan(["dog,"], "steps=1,2"))
+    mistyped = plan(["dog,"], "steps=1,2", fps=5)
+    first = mistyped.workloads[0]
+
+    def interrupt():
+        record = store_video(first.folder, first.plan, first.missing[0], FRAMES)
+        first.coordinator.record_outcome("made", record)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt), mistyped.replace_videos():
+        interrupt()
+    assert generate(plan(["dog,"], "steps=1,2")) == [1, 0]
+
+
 def test_videos_move_back_if_none_is_generated(plan):
     generate(plan(["dog,"], "steps=1,2"))
     failing = plan(["dog,"], "steps=1,2", overwrite=True)

@@ -30,7 +30,8 @@ from demo_t2v.evaluation.motion_references import (
 )
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.training.config import DecodedDatasetConfig, FolderDatasetConfig
-from demo_t2v.training.config_record import read_recorded_config
+from demo_t2v.training.config_record import read_history, read_recorded_config
+from demo_t2v.training.data.fingerprints import fingerprint_dataset
 from demo_t2v.training.data.sources import list_videos
 
 _Dataset = FolderDatasetConfig | DecodedDatasetConfig
@@ -54,8 +55,12 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
         inform(f"The run was trained on several folders. {_REMEDY}")
     if len(entries) != 1:
         return None
-    dataset = _read_dataset(entries[0], _find_training_directory(run, Path(recorded["log_dir"])))
-    if not os.path.isdir(dataset.folder):  # noqa: PTH112 (also False without permission)
+    origin = _find_training_directory(run, Path(recorded["log_dir"]))
+    dataset = _read_dataset(entries[0], origin or Path())
+    exists = os.path.isdir(dataset.folder)  # noqa: PTH112 (also False without permission)
+    has_changed = exists and _has_other_clips(run, dataset)
+    # After a run has moved, a relative path may lead to an unrelated folder.
+    if not exists or (has_changed and origin is None and not dataset.folder.is_absolute()):
         inform(f"The run's clips are no longer in {dataset.folder}. {_REMEDY}")
         return None
     sampling = ClipSamplingConfig(
@@ -70,17 +75,30 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
     if not clips:
         inform(f"The run's clips in {dataset.folder} are images or are unreadable. {_REMEDY}")
         return None
-    inform(f"Motion similarity uses the run's clips in {dataset.folder}.")
+    change = ", which have changed since training" if has_changed else ""
+    inform(f"Motion similarity uses the run's clips in {dataset.folder}{change}.")
     total = total if len(clips) == MAX_REFERENCES else len(clips)
     return MotionReferences(clips, total, are_training_clips=True)
 
 
-def _find_training_directory(run: RunFolder, log_dir: Path) -> Path:
-    """Return the directory from which `log_dir` leads to the run, or else the working directory."""
-    if log_dir.is_absolute() or log_dir.resolve() == run.path.resolve():
+def _find_training_directory(run: RunFolder, log_dir: Path) -> Path | None:
+    """Return the directory from which `log_dir` leads to the run, or None if it is unknown."""
+    if log_dir.is_absolute():
+        return None
+    if log_dir.resolve() == run.path.resolve():
         return Path()
     path = Path(os.path.abspath(run.path))  # noqa: PTH100 (keeps links)
-    return next((parent for parent in path.parents if parent / log_dir == path), Path())
+    return next((parent for parent in path.parents if parent / log_dir == path), None)
+
+
+def _has_other_clips(run: RunFolder, dataset: _Dataset) -> bool:
+    """Return True if the run has recorded hashes of its videos, and none matches the folder."""
+    with suppress(UserError):  # a corrupt history proves nothing
+        recorded = [hashes for entry in read_history(run) for hashes in entry.datasets.values()]
+        trained = {videos for _, videos in recorded if videos}
+        if trained and (current := fingerprint_dataset(dataset)) and current[1]:
+            return current[1] not in trained
+    return False
 
 
 def _read_dataset(entry: dict[str, Any], origin: Path) -> _Dataset:

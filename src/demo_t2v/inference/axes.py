@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PureWindowsPath
@@ -162,12 +161,7 @@ def _label_values(values: Sequence[str], are_paths: bool) -> list[str]:
 def _shorten_paths(paths: Sequence[str]) -> list[str]:
     """Keep the last two parts of each path's public name, or as many as tell the paths apart."""
     names = [get_public_name(path) for path in paths]
-    counts = Counter(names)
-    split = [
-        _split_below_home(path) if counts[name] > 1 and "://" not in path else ()
-        for path, name in zip(paths, names, strict=True)
-    ]
-    split = [parts or PureWindowsPath(name).parts for parts, name in zip(split, names, strict=True)]
+    split = [PureWindowsPath(name).parts for name in names]
     texts = []
     for name, parts in zip(names, split, strict=True):
         others = [other for other in split if other != parts]
@@ -176,10 +170,3 @@ def _shorten_paths(paths: Sequence[str]) -> list[str]:
             length += 1
         texts.append("/".join(parts[-length:]) or name)
     return texts
-
-
-def _split_below_home(path: str) -> tuple[str, ...]:
-    """Split a path, without the leading parts that could name a user."""
-    parsed = PureWindowsPath(path)  # splits at both kinds of slash
-    parts = parsed.parts[3:] if parsed.anchor else parsed.parts[path.startswith("~") :]
-    return tuple(part for part in parts if part != "..")

@@ -65,7 +65,8 @@ def resolve_columns(
         check_device(column.config)  # fail before downloading anything
         warn_about_unused_options(column.config)
         routed = route_request(model, column.config, own)
-        requests.append(resolve_request(*routed, is_routed=model is not None))
+        request = resolve_request(*routed, is_routed=model is not None)
+        requests.append(_share_lora_weights(request, requests))
     merged = sweep.merge_columns(columns, [*map(identify_videos, requests)])
     return ResolvedColumns([*merged.values()], [requests[index] for index in merged], model)
 
@@ -118,8 +119,9 @@ class Comparison:
     def replace_videos(self) -> Iterator[None]:
         """Set aside the replaced videos of all columns, for a block that generates the new ones.
 
-        An interrupted command thus leaves no mixture, and resumes until `finish` is called. The
-        videos move back if the block fails before it has generated any.
+        An interrupted command thus leaves no mixture, and resumes until `finish` is called. If the
+        block fails, a column without new videos gets its videos back, unless `--overwrite` has
+        begun in another column.
         """
         moved = []
         for work, plan in zip(self.workloads, self.plans, strict=True):
@@ -134,8 +136,8 @@ class Comparison:
             )
         try:
             yield
-        except Exception:
-            if names and not any(work.get_records("made") for work in self.workloads):
+        except BaseException:
+            with suppress(OSError):  # the error that ended the command matters more
                 self._restore_videos(moved)
             raise
 
@@ -147,13 +149,35 @@ class Comparison:
                     work.folder.set_marker(name, exists=False)
 
     def _restore_videos(self, moved: Sequence[Mapping[str, str]]) -> None:
-        with suppress(OSError):  # the error that ended the command matters more
-            for work, plan, paths in zip(self.workloads, self.plans, moved, strict=True):
-                if plan.marker and paths:
-                    work.folder.set_marker(plan.marker, exists=False)
-                for name, path in paths.items():
-                    work.folder.rename(path, name)
-            inform("Moved the videos back, because no new video was generated.")
+        has_begun = any(work.get_records("made") for work in self.workloads)
+        has_restored = False
+        for work, plan, paths in zip(self.workloads, self.plans, moved, strict=True):
+            if not paths or work.get_records("made") or (plan.marker and has_begun):
+                continue
+            if plan.marker:
+                work.folder.set_marker(plan.marker, exists=False)
+            for name, path in paths.items():
+                work.folder.rename(path, name)
+            has_restored = True
+        if has_restored:
+            inform("Moved the videos back in the columns that got no new video.")
+
+
+def _share_lora_weights(request: Request, earlier: Sequence[Request]) -> Request:
+    """Reuse the LoRA tensors of earlier columns, so that RAM holds one copy of each file."""
+    known = {
+        (lora.file, *lora.states): lora.states
+        for other in earlier
+        if other.model.folder == request.model.folder
+        for lora in other.model.loras
+    }
+    if not known:
+        return request
+    loras = [
+        replace(lora, states=known.get((lora.file, *lora.states), lora.states))
+        for lora in request.model.loras
+    ]
+    return replace(request, model=replace(request.model, loras=loras))
 
 
 def _check_common_base(columns: Sequence[Column]) -> None:

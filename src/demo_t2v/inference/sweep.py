@@ -14,6 +14,7 @@ from demo_t2v.config.inference import LoraOptions
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.limits import MAX_COMPARED_COLUMNS, MAX_VIDEOS
+from demo_t2v.core.messages import inform
 from demo_t2v.inference.axes import Axis, AxisValue
 from demo_t2v.inference.workload import DEPENDENT_OPTIONS
 from demo_t2v.weights.expert_names import find_named_expert
@@ -56,8 +57,8 @@ class Sweep:
     ) -> Self:
         """Combine the `varied` options with the base and the snapshots of a training `run`.
 
-        `typed` lists the keys of `config` that come from the command line. An axis replaces only
-        the values of a config file, and a typed LoRA stays in every column.
+        `typed` lists the keys of `config` that come from the command line. A varied option replaces
+        only the value of a config file. Any other LoRA of `config` stays in every column.
 
         Raises:
             UserError: If the axes conflict with each other or with a typed option, if they have too
@@ -70,7 +71,7 @@ class Sweep:
         allowed: Collection[str] = ()
         if lora_axis := next((axis for axis in axes if axis.key == "lora"), None):
             replaced.add("lora")
-            if "lora" in typed and config.loras:
+            if config.loras and ("lora" in typed or lora_axis is run_axis):
                 _check_loras_differ(config.loras, lora_axis)
                 replaced -= {*_LORA_OPTIONS}
                 allowed = _LORA_OPTIONS
@@ -114,7 +115,7 @@ class Sweep:
         A merged column's label and name omit the axes that have no effect on it.
 
         Raises:
-            UserError: If two values of an axis give the same videos in every combination.
+            UserError: If all values of an axis give the same videos in every combination.
         """
         cells = dict(zip(self._list_positions(), identities, strict=True))
         for number in reversed(range(len(self.axes))):
@@ -159,14 +160,19 @@ class Sweep:
     def _check_values_differ(self, number: int, cells: Mapping[tuple[int, ...], Hashable]) -> None:
         axis = self.axes[number]
         seen: dict[Hashable, AxisValue] = {}
+        equal = []
         for index, value in enumerate(axis.values):
             results = tuple(each for position, each in cells.items() if position[number] == index)
             if (other := seen.setdefault(results, value)) is not value:
-                raise UserError(
-                    f"{other.label} and {value.label} give the same videos. Remove one of the "
-                    "values, or check that the option applies and that no other option or column "
-                    "of the prompt file overrides it."
-                )
+                equal.append(f"{other.label} and {value.label} give the same videos")
+        if len(seen) == 1:
+            hint = " A negative prompt needs --guidance above 1."
+            raise UserError(
+                f"{equal[0]}. Check that the option applies, and that no other option or column of "
+                f"the prompt file overrides it.{hint if axis.key == 'negative_prompt' else ''}"
+            )
+        for text in equal:
+            inform(f"{text}, so they share a column.")
 
 
 def _find_decisive_choices(
@@ -234,7 +240,7 @@ def _check_loras_differ(shared: Sequence[LoraOptions], axis: Axis) -> None:
         if Path(lora.source).resolve() in varied:
             raise ConfigError(
                 f"{lora.source} is one of the compared LoRAs, and --lora would also add it to "
-                "every column. Remove it from --lora."
+                "every column. Remove it from --lora, or from `lora` in the config file."
             )
 
 
