@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.web.served_model import ServedModel
-from demo_t2v.weights.checkpoint_defaults import find_checkpoint_defaults
+from demo_t2v.weights.checkpoint_defaults import find_checkpoint_defaults, find_dev_defaults
 from demo_t2v.weights.resolve import resolve, resolve_for_config
 from helpers import in_process
 from helpers.tiny_video_models import ltx_components, wan_image_components
@@ -58,6 +58,14 @@ WAN_480P, WAN_720P = (f"Wan-AI/Wan2.1-I2V-14B-{size}P-Diffusers" for size in (48
 def test_name_selects_the_defaults(index: Any, model: str, file: str | None, expected: Any) -> None:
     found = find_checkpoint_defaults(index, model, Path(file) if file else None)
     assert (found and found.settings) == expected
+
+
+def test_ltx2_dev_file_overrides_the_defaults_of_a_distilled_model() -> None:
+    file, scheduler = Path("ltx-2-19b-dev-fp8.safetensors"), {"base_shift": 0.95}
+    found = find_dev_defaults(file, {}, scheduler)
+    assert found.settings == {"num_inference_steps": 40, "guidance_scale": 3}
+    assert find_dev_defaults(Path("finetune.gguf"), {}, scheduler) is None
+    assert find_dev_defaults(file, {}, scheduler | {"use_dynamic_shifting": True}) is None
 
 
 @pytest.fixture(scope="module")

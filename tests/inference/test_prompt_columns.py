@@ -56,6 +56,7 @@ def test_misspelled_column_is_refused_only_if_the_known_one_is_absent(write, col
     [
         *("fps", "width", "height", "num_frames", "frames", "duration", "model", "video"),
         *("prompt_zh", "prompt_it", "emotion", "idx", "uid", "video_idx", "seen", "feed", "notes"),
+        *("video_uid", "image2"),
     ],
 )
 def test_metadata_is_accepted(write, column):
@@ -70,6 +71,11 @@ def test_key_of_a_later_json_record_is_refused(write):
     records = [{"prompt": "a dog runs"}, {"prompt": "a cat runs", "steps": 2}]
     with pytest.raises(UserError, match="cannot set `steps`"):
         read_prompts(write("\n".join(map(json.dumps, records)), "prompts.jsonl"))
+
+
+def test_manifest_is_still_a_prompt_file(write):
+    record = {"prompt": "a dog runs", "speed": "slow", "settings": {}, "sha256": "ab"}
+    assert read_prompts(write(json.dumps(record), "manifest.jsonl")) == [("1", "a dog runs")]
 
 
 def test_evaluation_reads_any_column(write):

@@ -2,7 +2,9 @@
 
 import pytest
 
+from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.inference.synthetic.default_model import route_prompt
+from demo_t2v.weights.model_folder import BUILT_IN
 
 
 @pytest.mark.parametrize(
@@ -17,6 +19,10 @@ from demo_t2v.inference.synthetic.default_model import route_prompt
         ("a dog runs, left-to-right pan", "a dog runs"),
         ("a dog runs, tracking shot moving left", "a dog runs"),
         ("a dog runs, seen from the left", "a dog runs"),
+        ("a dog runs when the camera moves to the left", "a dog runs"),
+        ("a dog runs with a left camera pan", "a dog runs"),
+        ("a dog runs panning left", "a dog runs"),
+        ("a dog runs, truck left", "a dog runs"),
         ("[Pan left] a dog runs", "a dog runs"),
         ("the camera orbits a cat clockwise", "a cat"),
         ("the camera pans left as a dog runs to the right", "a dog runs to the right"),
@@ -55,6 +61,10 @@ def test_camera_motion_in_a_motion_prompt_is_dropped(motion, generated):
         ("a dog looks at the camera and runs left", "left"),
         ("tracking shot of a dog running to the left", "left"),
         ("a dog zooms left", "left"),
+        ("a dog facing camera moves left", "left"),
+        ("a man holding his camera moves left", "left"),
+        ("a dog runs past camera moving left", "left"),
+        ("the camera shows a dog running left", "left"),
         ("a puppy dashes, wide shot in slow motion", "slow motion"),
         ("a dog runs, camera zoom", "camera zoom"),  # as in the training captions
     ],
@@ -63,3 +73,10 @@ def test_motion_of_the_character_is_kept(prompt, kept):
     _, result = route_prompt(prompt)
     assert kept in result.prompt
     assert "cannot move the camera" not in result.message
+
+
+def test_suggested_prompt_ignores_the_direction_of_the_camera():
+    vocabulary = Vocabulary.read(BUILT_IN["tiny"])
+    assert "left" in vocabulary.find_nearest_prompt("a dog runs left")[0]
+    suggestion, _ = vocabulary.find_nearest_prompt("a dog runs, camera pans left")
+    assert suggestion == vocabulary.find_nearest_prompt("a dog runs")[0]

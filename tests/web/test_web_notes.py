@@ -115,6 +115,18 @@ def test_a_speed_that_cannot_apply_is_refused_before_the_queue(selector):
     assert "only of actions that travel" in submit(page, "decompose", "a man waves", speed="fast")
 
 
+def test_too_many_steps_for_a_scheduler_are_refused_before_the_queue(selector):
+    page = create_page(selector)
+    page.requests.run = Mock(side_effect=AssertionError("The request was queued."))
+    assert "60" in submit(page, "generate", "a dog", scheduler="lcm", num_inference_steps=60)
+
+
+def test_a_preset_whose_values_are_all_typed_gets_a_note(selector):
+    typed = {"num_inference_steps": 3, "scheduler": "ddim", "guidance_interval": (0.2, 0.7)}
+    notes = list_notes(selector, "a frog bounces", "", "sprites", preset="fast", **typed)
+    assert any("“Preset” has no effect" in note for note in notes)
+
+
 def test_the_help_of_speed_says_who_accepts_numbers(selector):
     helps = {name: describe_fields(selector, name)["speed"]["info"] for name in (AUTO, "tiny")}
     assert "only for the characters of sprites" in helps[AUTO]

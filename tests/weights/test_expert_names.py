@@ -11,6 +11,8 @@ PUBLIC_NAMES = {
     "Wan2.2-Lightning_T2V-v1.1-A14B-4steps-lora_LOW_fp16.safetensors": "low",
     "Wan2_2-I2V-A14B-HIGH_fp8_e4m3fn_scaled_KJ.safetensors": "high",
     "Wan2_2-I2V-A14B-LOW_fp8_e4m3fn_scaled_KJ.safetensors": "low",
+    "Wan22-I2V-A14B-LOW-rCM1_0_lora_rank_64_bf16.safetensors": "low",
+    "Wan2_2-T2V-A14B-LOW-HoloCine-full_fp8_e4m3fn_scaled_KJ.safetensors": "low",
     "Wan2_2-I2V-A14B-HIGH_bf16.safetensors": "high",
     "Wan_2_2_I2V_A14B_HIGH_lightx2v_4step_lora_v1030_rank_64_bf16.safetensors": "high",
     "Wan2.2-Fun-A14B-InP-HIGH-MPS_resized_dynamic_avg_rank_21_bf16.safetensors": "high",
@@ -52,7 +54,7 @@ def test_other_uses_of_the_words_name_no_expert(name: str) -> None:
     ("high", "low"),
     [
         ("cloud-high.safetensors", "cloud-low.safetensors"),
-        ("Wan22-HIGH-Orbit_e20.safetensors", "Wan22-LOW-Orbit_e35.safetensors"),
+        ("Wan22-High-Orbit_e20.safetensors", "Wan22-Low-Orbit_e35.safetensors"),
         ("orbit_high/adapter_model.safetensors", "orbit_low/adapter_model.safetensors"),
     ],
 )

@@ -14,6 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final, Self
 
+from demo_t2v.conditioning.camera_phrases import find_camera_phrases
 from demo_t2v.conditioning.lexicon import look_up_phrase
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
@@ -148,7 +149,8 @@ class Vocabulary:
         """Find the known prompt that is most similar to `prompt`.
 
         Candidates are the stored `prompts` and combinations of `parts`. Character names carry the
-        most weight in the comparison, followed by rare words. Stop words are ignored.
+        most weight in the comparison, followed by rare words. Stop words and camera motion are
+        ignored.
 
         Args:
             prompt: Any text.
@@ -158,9 +160,10 @@ class Vocabulary:
         """
         characters = {clip[0] for clip in self._subject_actions}
         counts = Counter(chain(*self._known_texts.values()))
-        wanted = {
-            word for token in tokenize(prompt) for word in self._find_equivalents(token)
-        } - _STOP_WORDS
+        tokens = tokenize(prompt)
+        camera = {*chain(*find_camera_phrases(tokens))}
+        tokens = [token for index, token in enumerate(tokens) if index not in camera]
+        wanted = {word for token in tokens for word in self._find_equivalents(token)} - _STOP_WORDS
 
         def similarity(text: str) -> float:
             words = self._known_texts.get(text) or set(tokenize(text))

@@ -43,18 +43,20 @@ _OPTION_OF_COLUMN: Final = {
     for option, aliases in _SAMPLING_OPTIONS.items()
     for name in (option, *aliases)
 }
-_NOT_A_TYPO: Final = re.compile(r"seen|\w*idx|prompt_\w\w")
-"""Ordinary column names that are one letter away from `seed`, `video_id` or `prompt_id`."""
+_NOT_A_TYPO: Final = re.compile(r"seen|\w*(idx|uid|\d)|prompt_\w\w")
+"""Ordinary column names that are one character away from a known one, such as `video_uid`."""
 
 
 def check_no_ignored_requests(records: Iterable[Record], table: str) -> None:
     """Raise UserError if a sampling option's column or a misspelled column has a value."""
     for record in records:  # each JSON record has its own header
+        if {"settings", "sha256"} <= {*record.header}:  # a manifest describes finished videos
+            continue
         problems = [
             problem
             for index, problem in _find_problems(record.header, tuple(record.indices))
             if index < len(record.values)
-            and str(record.values[index]).strip().casefold() not in EMPTY_VALUES
+            and str(record.values[index]).strip().casefold() not in (*EMPTY_VALUES, "[]", "{}")
         ]
         if problems:
             raise UserError(f"{table}: {' '.join(problems)}")

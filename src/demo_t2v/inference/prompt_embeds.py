@@ -121,7 +121,8 @@ def check_separate_guidance(jobs: Sequence[Job], config: ResolvedConfig, model: 
     separates = make_guidance(**config.guidance_kwargs).has_separate_scales
     if separates and not model.spec.has_motion_encoder and not any(job.motion for job in jobs):
         raise ConfigError(
-            f"With {config.model}, separate content and motion guidance require a motion prompt.",
+            f"With {model.public_name}, separate content and motion guidance require a motion "
+            "prompt.",
             remedy="Pass --motion-prompt, or replace --content-guidance and --motion-guidance with "
             "--guidance.",
         )

@@ -118,6 +118,9 @@ def _describe_fields_without_effect(
     is_guided = make_guidance(**config.guidance_kwargs).uses_negative_prompt
     if "guidance_interval" in typed and not is_guided:
         yield f"{_quote_label('guidance_interval')} has no effect while {guidance} is 1."
+    has_preset = fields.get("preset") not in (None, "balanced")
+    if has_preset and typed >= {"num_inference_steps", "scheduler", "guidance_interval"}:
+        yield f"{_quote_label('preset')} has no effect, because you have set all of its values."
     if typed >= {"guidance_scale", *BRANCH_GUIDANCE_FIELDS}:
         content, motion = map(_quote_label, BRANCH_GUIDANCE_FIELDS)
         yield f"{guidance} has no effect, because {content} and {motion} replace it."

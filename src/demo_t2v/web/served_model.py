@@ -7,11 +7,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import torch
+
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.diffusion.caching import CacheConfig
-from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.diffusion.schedulers import make_scheduler, set_timesteps
 from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.prompt_embeds import check_separate_guidance
 from demo_t2v.inference.request import build_manifest_settings
@@ -53,14 +55,16 @@ class ServedModel:
         jobs = request.make_jobs(self.config, strength)
         convert_speed_to_adverb(jobs, self.info, config, lambda _: None)
         check_separate_guidance(jobs, config, self.info)
-        if config.cache is None:
+        if not self.info.is_demo:
             return
         try:
             scheduler = self.scheduler
             if config.scheduler is not None:
                 scheduler = make_scheduler(config.scheduler, scheduler.config)
-            cache = CacheConfig(config.cache, config.cache_interval)
-            cache.check(scheduler, config.num_inference_steps)
+                set_timesteps(scheduler, config.num_inference_steps, None, torch.device("cpu"))
+            if config.cache is not None:
+                cache = CacheConfig(config.cache, config.cache_interval)
+                cache.check(scheduler, config.num_inference_steps)
         except ValueError as error:
             raise ConfigError(" ".join(str(error).split())) from None
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.backbones.specs import LTX, LTX2, Config, ModelDefaults, get_spec
+from demo_t2v.backbones.specs import LTX, LTX2, Config, ModelDefaults, get_spec, is_distilled_ltx2
 from demo_t2v.config.inference import InferenceConfig, LoraOptions, get_flag
 from demo_t2v.core.messages import inform
 
@@ -28,6 +28,7 @@ _DISTILLED_SETTINGS: Final = {"num_inference_steps": 8, "guidance_scale": 1.0}
 _DISTILLED: Final = re.compile(r"(?<!un)(?<!de)(?<!non)(?<!(?:non|not)[_-])(?<![_-]de-)distil")
 _NOT_DISTILLED: Final = re.compile(r"distil|(?<![a-z])(dev|full|base)(?![a-z])|0[._]9")
 """Matches what else an LTX-Video name may say. The early versions have no `dev` in their names."""
+_DEV: Final = re.compile(r"(?<![a-z])dev(?![a-z])")
 _RESOLUTION: Final = re.compile(r"(?<!\d)(480|720)p")
 
 
@@ -79,6 +80,17 @@ def find_checkpoint_defaults(
             if resolutions:
                 return None
     return None
+
+
+def find_dev_defaults(
+    transformer: Path, denoiser: Config, scheduler: Config
+) -> CheckpointDefaults | None:
+    """Return the defaults of an LTX-2 `dev` file that replaces a distilled model's transformer."""
+    if not (is_distilled_ltx2(scheduler) and _DEV.search(transformer.name.lower())):
+        return None
+    dev = LTX2.defaults({}, denoiser, {}, {})
+    settings = {"num_inference_steps": dev.steps, "guidance_scale": dev.guidance}
+    return CheckpointDefaults(f"{transformer.name} is named as a dev model", settings)
 
 
 def find_lora_defaults(loras: Sequence[LoraOptions]) -> CheckpointDefaults | None:

@@ -24,6 +24,7 @@ _TECHNICAL: Final = (
 """Words that describe a file rather than its content, such as a version, rank or precision."""
 _BEFORE: Final = re.compile(rf"(^|(?<![a-z])({_TECHNICAL}))[\W_]*$", re.IGNORECASE)
 _AFTER: Final = re.compile(rf"[\W_]*($|({_TECHNICAL})(?![a-z\d]))", re.IGNORECASE)
+_CAPITALIZED: Final = re.compile(r"[\W_]*[A-Z\d]{2,}(?![a-z])")
 
 
 def find_named_expert(file: Path, others: Sequence[Path] = ()) -> str | None:
@@ -53,7 +54,9 @@ def _find_experts(name: str, others: Iterable[str]) -> set[str]:
 def _stands_alone(word: re.Match[str]) -> bool:
     """Return True if `high` or `low` does not form a phrase with the word before or after it."""
     before, after = word.string[: word.start()], word.string[word.end() :]
-    return bool(_AFTER.match(after) and (word[0].isupper() or _BEFORE.search(before)))
+    if word[0].isupper():  # a tag such as `A14B-LOW-HoloCine`, unless it is part of `LOW_ANGLE`
+        return bool(_AFTER.match(after) or (before and not _CAPITALIZED.match(after)))
+    return bool(_AFTER.match(after) and _BEFORE.search(before))
 
 
 def _are_paired(first: re.Match[str], second: re.Match[str]) -> bool:

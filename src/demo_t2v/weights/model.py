@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias
 from demo_t2v.backbones.specs import (
     DEMO,
     LTX,
+    LTX2,
     LTX_CONDITION,
     SPECS,
     BackboneSpec,
@@ -50,6 +51,7 @@ from demo_t2v.weights.adapted import get_base_model_folder, read_adapted_default
 from demo_t2v.weights.checkpoint_defaults import (
     CheckpointDefaults,
     find_checkpoint_defaults,
+    find_dev_defaults,
     find_lora_defaults,
 )
 from demo_t2v.weights.fingerprint import compute_fingerprint
@@ -160,6 +162,8 @@ class ModelInfo:
         transformer = files.get(self.spec.denoiser)
         path = transformer.path if transformer else None
         recognized = find_checkpoint_defaults(self.index, self.name, path)
+        if recognized is None and path and self.spec is LTX2:
+            recognized = find_dev_defaults(path, self.denoiser, self.scheduler)
         return replace(self, loras=loras, single_files=files, checkpoint_defaults=recognized)
 
     @property

@@ -14,6 +14,7 @@ from functools import lru_cache
 from itertools import pairwise, takewhile
 from typing import Final
 
+from demo_t2v.conditioning.camera_phrases import find_camera_phrases
 from demo_t2v.conditioning.lexicon import (
     MAX_PHRASE_WORDS,
     LexiconEntry,
@@ -23,7 +24,6 @@ from demo_t2v.conditioning.lexicon import (
     get_word_list,
     look_up_phrase,
 )
-from demo_t2v.synthetic.prompts.camera import find_camera_phrases
 
 TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive", "ride"))
 """Locomotion actions, which move a character across the frame."""

@@ -23,18 +23,26 @@ _ADJECTIVE: Final = (
     f"(?:{_MANNER}|{_DIRECTION}|{_CAMERA_VERB}|an?|the|aerial|cinematic|crane|drone|handheld"
     "|moving|orbiting|rotating|wide)"
 )
-_CLAUSE_START: Final = "|".join(
-    ["^", r"(?<=[^\w\s] )", *(rf"(?<=\b{w} )" for w in ("and", "as", "but", "then", "while"))]
+_CONJUNCTIONS: Final = ("and", "as", "but", "then", "when", "while")
+_CLAUSE_START: Final = "|".join(["^", r"(?<=[^\w\s] )", *(rf"(?<=\b{w} )" for w in _CONJUNCTIONS)])
+_BEFORE_OBJECT: Final = (
+    *("a", "the", "his", "her", "its", "their", "my", "at", "to", "into", "past", "from"),
+    *("toward", "towards", "facing", "holding"),
 )
+"""Words after which the camera is an object, as in "a man holding his camera moves left"."""
+_NOT_AN_OBJECT: Final = "".join(rf"(?<!\b{word} )" for word in _BEFORE_OBJECT)
+_STILL_VERB: Final = "(?:shows|showing|captures|capturing|films|filming|stays|remains) "
 _ADJECTIVES: Final = f"(?:{_ADJECTIVE} ){{0,5}}"
 _MANNERS: Final = f"(?:{_MANNER} ){{0,3}}"
 _OPENINGS: Final = (
     # In "a man with a camera moves left", the camera does not start a clause.
     rf"(?:{_CLAUSE_START}){_ADJECTIVES}{_NOUN} (?:: )?{_MANNERS}(?:{_VERB}|{_DIRECTION}) ",
-    rf"(?:{_CLAUSE_START})(?:the )?camera {_MANNERS}\w+(?:s|ing) ",
+    rf"(?:{_CLAUSE_START})(?:the )?camera {_MANNERS}(?!{_STILL_VERB})\w+(?:s|ing) ",
     rf"\b(?:the )?{_NOUN} {_MANNERS}{_CAMERA_VERB} ",
     rf"\bwith (?:the )?camera {_MANNERS}{_VERB} ",
-    rf"(?<!\bthe )(?<!\ba )(?<!\bat )(?<!\bto )\bcamera {_MANNERS}{_VERB} ",
+    rf"{_NOT_AN_OBJECT}\bcamera {_MANNERS}{_VERB} ",
+    rf"\bwith {_ADJECTIVES}camera (?:pan|tilt|dolly) ",
+    rf"(?:{_NOT_AN_OBJECT}\b(?:pan|pans|panning)|(?<=[^\w\s] )(?:truck|orbit)) (?={_DIRECTION} )",
     # "slow pan to the left" and "left-to-right pan", but not "a pan falls"
     rf"(?:{_CLAUSE_START}|\bwith ){_ADJECTIVES}(?:pan|pans|panning|dolly|tilt|tracking) "
     rf"(?={_MANNERS}(?:{_DIRECTION} |across |over |[^\w\s]|$))",
