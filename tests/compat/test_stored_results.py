@@ -240,7 +240,9 @@ def test_comparison_is_repeated_without_generating_a_video(tmp_path: Path) -> No
     assert read_times(out, "*/*.mp4", "*/manifest.jsonl") == videos
     assert sorted(out.glob("*.json")) == sorted(scores)
     for file, values in scores.items():
-        assert read_values(file) == pytest.approx(values, rel=0.02, abs=1e-4), file
+        found = read_values(file)
+        assert -1 <= found.pop("motion similarity") <= 1  # the run's clips are stored with it
+        assert found == pytest.approx(values, rel=0.02, abs=1e-4), file
     assert not (out / ".changed").exists()  # the report is recognized as unedited
 
 
