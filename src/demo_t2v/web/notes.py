@@ -37,7 +37,7 @@ from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, GenerationRequest
 from demo_t2v.web.served_model import ServedModel
 from demo_t2v.weights.model import get_model_info, is_demo_pipeline
 
-_NEED_MOTION_BRANCH: Final = (
+_NEED_MOTION_BRANCH: Final[Sequence[str]] = (
     "motion_crossfade",
     "motion_guidance_scale",
     "bypass_guidance_scale",

@@ -255,6 +255,7 @@ class RequestEvents:
         layout, panel = self.layout, self.layout.results
         model, prompts = layout.model, [layout.prompt, layout.motion_prompt]
         runs = []
+        inputs: list[Any]
         for tab, button in layout.submit_buttons.items():
             inputs = [model, *(layout.grid_prompts if tab == "grid" else prompts)]
             runs.append(self._connect_button(button, self._bind_tab(tab), inputs))
