@@ -7,7 +7,7 @@ import yaml
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.limits import MAX_VIDEOS
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import TableRow
 from demo_t2v.inference.prompt_files import read_prompts
 
 LIMIT = 10
@@ -39,8 +39,8 @@ def test_rows_are_counted_first_or_read_only_up_to_the_limit(tmp_path, monkeypat
     assert [row[1] for row in read_prompts(file, REPEAT)] == prompts
     write(file, 50 * LIMIT)
     assert len(read_prompts(file)) == 50 * LIMIT
-    read, cells = [], Record.cells.fget
-    monkeypatch.setattr(Record, "cells", property(lambda row: read.append(row) or cells(row)))
+    read, cells = [], TableRow.cells.fget
+    monkeypatch.setattr(TableRow, "cells", property(lambda row: read.append(row) or cells(row)))
     with pytest.raises(UserError, match=r"limit of 1,000,000 videos.*lower --repeat"):
         read_prompts(file, REPEAT)
     is_streamed = file.suffix in (".csv", ".jsonl")

@@ -10,8 +10,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from demo_t2v.core.checkpoint_upgrades import CHECKPOINT_FORMAT, upgrade_state
 from demo_t2v.core.run_folder import STATE_FILE
-from demo_t2v.core.upgrades import CHECKPOINT_FORMAT, upgrade_state
 
 
 @dataclass

@@ -24,7 +24,7 @@ from demo_t2v.inference.records import (
     identify_setting,
 )
 
-Record = Mapping[str, Any]
+ManifestRecord = Mapping[str, Any]
 """The manifest record of a video."""
 NEGATIVE_PROMPT: Final = "negative_prompt"
 DEFAULT_NEGATIVE_PROMPT: Final = "default_negative_prompt"
@@ -44,7 +44,7 @@ _LABELS: Final = {
 }
 
 
-def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
+def build_generation_settings(records: Sequence[ManifestRecord]) -> dict[str, Any]:
     """Build the result settings for a folder, or {} if a video has no recorded settings.
 
     `generation` has the settings that all videos share, and `mixed_settings` names the others.
@@ -64,13 +64,15 @@ def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
     return settings | build_family_setting(records)
 
 
-def build_family_setting(records: Sequence[Record]) -> dict[str, str]:
+def build_family_setting(records: Sequence[ManifestRecord]) -> dict[str, str]:
     """Build the result setting that names the videos' model family, or {} if they have several."""
     families = {record.get("family", DEMO_FAMILY) for record in records}
     return {"family": families.pop()} if len(families) == 1 else {}
 
 
-def apply_video_settings(requested: Mapping[str, Any], records: Sequence[Record]) -> dict[str, Any]:
+def apply_video_settings(
+    requested: Mapping[str, Any], records: Sequence[ManifestRecord]
+) -> dict[str, Any]:
     """Update a command's settings with what the prompt file and the memory planner chose.
 
     The negative prompt becomes None if the rows have several, and none of them uses the command's.
@@ -96,7 +98,7 @@ def shorten_source(source: Any) -> Any:
     return get_public_name(source) if isinstance(source, str) else source
 
 
-def read_video_settings(record: Record) -> dict[str, Any]:
+def read_video_settings(record: ManifestRecord) -> dict[str, Any]:
     """Return the recorded settings of a video, without defaults for the missing ones."""
     merged = get_effective_settings(record) if "settings" in record else {}
     keys = [key for key in _STORED_KEYS if key in merged]

@@ -23,7 +23,7 @@ from demo_t2v.data.pairing import (
 from demo_t2v.data.pairing.file_names import slugify
 from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import TableRow
 from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
@@ -32,7 +32,7 @@ from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
 from demo_t2v.inference.records import join_timeline, normalize_text
 from demo_t2v.inference.upgrades import convert_float_id
 
-_Rows = list[tuple[PromptRow, Record]]
+_Rows = list[tuple[PromptRow, TableRow]]
 _REPEAT_FOLDER: Final = re.compile(r"(?<![a-z])(seed|sample|repeat|run)[ _=-]?\d", re.IGNORECASE)
 _COUNTER: Final = re.compile(r"[a-z]* ?\d+")
 """A file name such as `0` or `sample_3`, after `slugify`."""
@@ -172,7 +172,7 @@ def _select_reliable_prompts(
     pairing: PairingResult,
     videos: Sequence[VideoSource],
     file: Path,
-    records: Iterable[Record],
+    records: Iterable[TableRow],
     options: PairingOptions,
 ) -> dict[str, str]:
     """Return the paired prompts. A row's position alone never replaces a recorded prompt."""
@@ -186,7 +186,7 @@ def _select_reliable_prompts(
 
 
 def _map_prompts_to_captions(
-    videos: Sequence[VideoSource], file: Path, records: Sequence[Record], options: PairingOptions
+    videos: Sequence[VideoSource], file: Path, records: Sequence[TableRow], options: PairingOptions
 ) -> dict[str, str]:
     """Map each recorded prompt to the caption in its row, unless several rows disagree."""
     recorded = {" ".join(video.prompt.split()): video.prompt for video in videos if video.prompt}
@@ -220,7 +220,7 @@ def _get_stem(name: str) -> str:
     return strip_media_extension(name.rpartition("/")[2])
 
 
-def _replace_with_cleaned_cells(row: PromptRow, record: Record) -> Record:
+def _replace_with_cleaned_cells(row: PromptRow, record: TableRow) -> TableRow:
     """Replace a record's prompt and ID with the cleaned values that `generate` would use."""
     if is_webvid_row(record):  # its IDs name real videos, and can repeat in other folders
         return record
@@ -243,7 +243,7 @@ def _select_first_prompts(pairing: PairingResult) -> dict[str, str]:
 
 
 def _check_shared_names(
-    file: Path, prompts: Mapping[str, str], records: Iterable[Record], options: PairingOptions
+    file: Path, prompts: Mapping[str, str], records: Iterable[TableRow], options: PairingOptions
 ) -> None:
     """Raise AmbiguityError if the numbers in `a/0.mp4` and `b/0.mp4` may count samples, not rows.
 
@@ -301,7 +301,7 @@ class _Version(NamedTuple):
 
 
 def match_named_files(
-    videos: Sequence[VideoSource], rows: Sequence[tuple[PromptRow, Record]]
+    videos: Sequence[VideoSource], rows: Sequence[tuple[PromptRow, TableRow]]
 ) -> dict[str, str]:
     """Map the name of each video whose path is in a row to the row's prompt."""
     by_name = defaultdict(list)

@@ -24,6 +24,7 @@ from demo_t2v.core.atomic_io import (
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import (
+    LORA_WEIGHTS,
     MODEL_INDEX,
     RunFolder,
     choose_backup_folder,
@@ -35,7 +36,7 @@ from demo_t2v.training.provenance import NEW_RUN_ADVICE
 from demo_t2v.training.task import Task
 from demo_t2v.weights.adapted import get_base_model_folder
 from demo_t2v.weights.lora.files import read_lora
-from demo_t2v.weights.model_folder import BASE_KEY, WEIGHT_NAME, iter_components
+from demo_t2v.weights.model_folder import BASE_KEY, iter_components
 
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
 
@@ -61,14 +62,14 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
                 f"The LoRA in {final} was trained with another `lora.alpha`. Restore that value. "
                 f"{NEW_RUN_ADVICE}"
             )
-        is_lora = [*weights] == [final / WEIGHT_NAME]
+        is_lora = [*weights] == [final / LORA_WEIGHTS]
         holds_base = is_lora and (final / MODEL_INDEX).is_file()
         unmatched = not holds_base and {*final.glob("**/*.safetensors")} - weights.keys()
         if {"other", "scale"} & {*weights.values()} or (
             unmatched and "same" not in weights.values()
         ):
             backup = choose_backup_folder(final)
-            moved = WEIGHT_NAME if holds_base else ""
+            moved = LORA_WEIGHTS if holds_base else ""
             rename_output(final / moved, backup / moved)
             inform(f"The previous model was moved to {backup}.")
         if not final.exists():
@@ -93,7 +94,7 @@ def _compare(old: Path, new: Path) -> Literal["same", "scale", "other", "unusabl
                 return "other"
             if not all(torch.equal(stored.get_tensor(n), exported.get_tensor(n)) for n in names):
                 return "other"
-            if new.name == WEIGHT_NAME:  # the other peft settings depend on the version of peft
+            if new.name == LORA_WEIGHTS:  # the other peft settings depend on the version of peft
                 return "same" if _read_alphas(old) == _read_alphas(new) else "scale"
             metadata = stored.metadata() or {}
             expected = exported.metadata() or {}

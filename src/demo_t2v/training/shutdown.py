@@ -158,7 +158,7 @@ def explain_stop(
         problem = f"The loss or gradient was not finite in steps {first} to {state.step}"
         if state.bad >= config.max_bad_steps:
             problem += " (max_bad_steps)"
-    if checkpoints.is_ruined:
+    if checkpoints.has_diverged:
         if isinstance(config, MotionTokenTrainConfig):  # another rate starts a new run
             return f"{problem}. Run again with --lr below {config.lr:g}.", 1
         losses = _compare_losses(checkpoints.run, checkpoints.find("auto"))

@@ -15,7 +15,7 @@ from demo_t2v.data.pairing.columns import format_path
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.pairs import AmbiguityError, PairingResult, VideoCaptionPair
 from demo_t2v.data.pairing.tables import collect_columns
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import TableRow
 
 _ID_COLUMN: Final = re.compile(r"(^|_|video|prompt)(id|idx|index)$|^1$|^unnamed")
 _MIN_PREFIX: Final = 20
@@ -33,7 +33,7 @@ def pair_by_file_name(
     texts: Mapping[int, VideoCaptionPair],
     finder: VideoFinder,
     first_number: int | None,
-    records: Sequence[Record] = (),
+    records: Sequence[TableRow] = (),
 ) -> PairingResult:
     """Pair clips with prompts by the prompts in their names, or else by IDs, or else by position.
 
@@ -50,7 +50,7 @@ def pair_by_file_name(
             or the prompts in the names of files and folders.
     """
     clips, pairs = finder.clips, [*texts.values()]
-    if not finder.is_restricted:
+    if not finder.has_selected_clips:
         clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
     stems = {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
     named = _match_prompts(pairs, stems)
@@ -60,7 +60,8 @@ def pair_by_file_name(
             (method, rows)
             for method, rows in matches
             if len(rows) > (len(named) if first_number is None else 0)
-            if finder.is_restricted or (len(rows) == len(clips) and _uses_every_text(rows, pairs))
+            if finder.has_selected_clips
+            or (len(rows) == len(clips) and _uses_every_text(rows, pairs))
         ]
         most = max((len(rows) for _, rows in fitting), default=0)
         return [match for match in fitting if len(match[1]) == most]
@@ -117,7 +118,7 @@ def match_ids_to_numbers(
     return PairingResult(f"{pairing.method} by the number in each file name", pairs, example)
 
 
-def _read_ids(records: Sequence[Record]) -> dict[str, dict[int, int]]:
+def _read_ids(records: Sequence[TableRow]) -> dict[str, dict[int, int]]:
     """Map the name of each column of distinct integer IDs to the row index of each ID."""
     found = {}
     for column, cells in collect_columns(records).items():

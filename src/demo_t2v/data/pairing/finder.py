@@ -44,7 +44,7 @@ class VideoFinder:
 
     def __init__(self, folder: Path, clips: Sequence[str] | None = None) -> None:
         self.folder = folder
-        self.is_restricted = clips is not None
+        self.has_selected_clips = clips is not None
         self._is_folder: dict[str, bool] = {}
         if clips is not None:
             self.clips = [*clips]
@@ -143,13 +143,13 @@ class VideoFinder:
                 return ColumnMatch(files, lookup)
             # The folder listing omits files that are reached through symlinks or lie outside the
             # folder.
-            may_be_unlisted = lookup == self.find_by_path and not self.is_restricted
+            may_be_unlisted = lookup == self.find_by_path and not self.has_selected_clips
             if may_be_unlisted and (files := self.probe(values).files):
                 return ColumnMatch(files, lookup)
         return ColumnMatch({}, self._find_in_subfolders)
 
     def _iter_lookups(self, values: Sequence[str]) -> Iterator[Lookup]:
-        if not self.is_restricted:
+        if not self.has_selected_clips:
             yield self.find_by_path
         yield self._find_in_subfolders
         folders = [normalize_name(value).split("/")[:-1] for value in values if value]

@@ -41,7 +41,7 @@ from demo_t2v.data.pairing.sidecars import (
     pair_with_sidecars,
 )
 from demo_t2v.data.pairing.tables import read_records
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import TableRow
 from demo_t2v.data.tables.columns import WEBVID_CAPTION, WEBVID_PATH
 
 _HF_METADATA_FILES: Final = ("dataset_dict", "dataset_info", "dataset_infos")
@@ -58,7 +58,7 @@ def pair_videos(
     options: PairingOptions | None = None,
     *,
     clips: Sequence[str] | None = None,
-    records: Iterable[Record] | None = None,
+    records: Iterable[TableRow] | None = None,
 ) -> PairingResult:
     """Pair the videos in a folder with their captions or prompts.
 
@@ -269,14 +269,14 @@ def _holds_settings(file: Path, finder: VideoFinder, options: PairingOptions) ->
 
     Such a file is one JSON record that names no video, although `"steps": 1` matches `1.mp4`.
     """
-    if not finder.is_restricted or len(finder.clips) < 2 or file.suffix.lower() != ".json":
+    if not finder.has_selected_clips or len(finder.clips) < 2 or file.suffix.lower() != ".json":
         return False
     records = [*islice(read_records(file, options), 2)]
     cells = (str(cell) for record in records for cell in record.values)
     return len(records) == 1 and all(strip_media_extension(cell) == cell for cell in cells)
 
 
-def _read_named_lines(file: Path, options: PairingOptions) -> list[Record]:
+def _read_named_lines(file: Path, options: PairingOptions) -> list[TableRow]:
     """Read a text file that may be a table, or return [] if it is other text."""
     try:
         lines = [*read_records(file, options)]
@@ -295,7 +295,7 @@ def _warn_about_unpaired_clips(
     pairs: Iterable[VideoCaptionPair], table: str, finder: VideoFinder
 ) -> Iterator[VideoCaptionPair]:
     """Yield the pairs, then warn about any clips that were left unpaired."""
-    if finder.is_restricted:
+    if finder.has_selected_clips:
         yield from pairs
         return
     unused = dict.fromkeys(finder.clips)
@@ -334,7 +334,7 @@ def _pair_splits(
 ) -> PairingResult:
     def pair_part(part: str) -> PairingResult:
         clips = None
-        if finder.is_restricted:
+        if finder.has_selected_clips:
             clips = [c.removeprefix(f"{part}/") for c in finder.clips if c.startswith(f"{part}/")]
         subfolder = VideoFinder(finder.folder / part, clips)
         return _pair_with_folder_captions(subfolder, options)

@@ -22,7 +22,7 @@ from demo_t2v.data.pairing.pairs import (
     PairingResult,
 )
 from demo_t2v.data.pairing.tables import pair_with_table, read_records
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import TableRow
 
 _EXTENSIONS: Final = "|".join(map(re.escape, sorted({*VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS})))
 _FILE_AND_TEXT: Final = re.compile(
@@ -36,7 +36,7 @@ _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 
 
-def split_names_and_captions(lines: Sequence[Record]) -> list[Record] | None:
+def split_names_and_captions(lines: Sequence[TableRow]) -> list[TableRow] | None:
     """Split each line into a file name and a caption, or return None if most lines lack a name."""
     matches = [_FILE_AND_TEXT.fullmatch(line.values[0]) for line in lines]
     if 2 * sum(map(bool, matches)) <= len(lines):
@@ -53,7 +53,7 @@ def split_names_and_captions(lines: Sequence[Record]) -> list[Record] | None:
 
 
 def pair_with_path_list(
-    file: Path, lines: Sequence[Record], finder: VideoFinder
+    file: Path, lines: Sequence[TableRow], finder: VideoFinder
 ) -> PairingResult | None:
     """Pair the captions in `file` with the video paths listed in another file in the same folder.
 

@@ -41,7 +41,7 @@ from demo_t2v.data.pairing.tables import (
     pair_with_table,
     read_records,
 )
-from demo_t2v.data.tables import Record, normalize_column_name
+from demo_t2v.data.tables import TableRow, normalize_column_name
 from demo_t2v.data.tables.columns import WEBVID_PATH
 
 
@@ -49,7 +49,7 @@ def pair_with_file(
     file: Path,
     finder: VideoFinder | None,
     options: PairingOptions,
-    records: Iterable[Record] | None = None,
+    records: Iterable[TableRow] | None = None,
     probe: bool = False,
 ) -> PairingResult:
     """Pair videos with the rows of a file, or with its `records` if they were read before."""
@@ -62,7 +62,7 @@ def pair_with_file(
         if not (split := split_names_and_captions(sample)):
             return _pair_with_caption_list(file, sample, finder, options)
         sample = split
-    if finder and finder.is_restricted:
+    if finder and finder.has_selected_clips:
         return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
     if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
         if finder and pairing.example is None:
@@ -75,14 +75,14 @@ def pair_with_file(
     return _pair_by_name(file, [*read_records(file, options)], finder, options)
 
 
-def _has_chosen_ids(sample: Sequence[Record], options: PairingOptions) -> bool:
+def _has_chosen_ids(sample: Sequence[TableRow], options: PairingOptions) -> bool:
     """Return True if the user or a `webvid` dataset has named the table's path column."""
     names = {*map(normalize_column_name, sample[0].header)}
     return options.path_column not in {None, WEBVID_PATH} - names
 
 
 def _may_count_rows(
-    sample: Sequence[Record], pairing: PairingResult, options: PairingOptions
+    sample: Sequence[TableRow], pairing: PairingResult, options: PairingOptions
 ) -> bool:
     """Return True if a table starts with video 1, by a bare ID in a column that was detected."""
     if not sample[0].header or _has_chosen_ids(sample, options):
@@ -114,13 +114,13 @@ def _check_ids_against_positions(file: Path, finder: VideoFinder, options: Pairi
         )
 
 
-def is_plain_list(records: Sequence[Record]) -> bool:
+def is_plain_list(records: Sequence[TableRow]) -> bool:
     """Return True if the records are the lines of a list without columns."""
     return all(not record.header and len(record.values) == 1 for record in records)
 
 
 def _pair_with_caption_list(
-    file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
+    file: Path, lines: Sequence[TableRow], finder: VideoFinder | None, options: PairingOptions
 ) -> PairingResult:
     """Pair videos with a plain list of captions or prompts."""
     if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
@@ -137,7 +137,7 @@ def _pair_with_caption_list(
 
 def _pair_by_name(
     file: Path,
-    records: Sequence[Record],
+    records: Sequence[TableRow],
     finder: VideoFinder | None,
     options: PairingOptions,
     check_ids: bool = True,
@@ -150,7 +150,7 @@ def _pair_by_name(
         texts = {record.number: pair for record in records for pair in reader.read([record])}
         checked = records if check_ids else ()
         pairing = pair_by_file_name(str(file), texts, finder, options.first_number, checked)
-        if pairing.example or finder.is_restricted:
+        if pairing.example or finder.has_selected_clips:
             return pairing
         problem = f"{file} does not match any of the videos in {finder.folder}"
     raise ClipError(
@@ -160,7 +160,7 @@ def _pair_by_name(
 
 
 def _pair_by_path_or_name(
-    file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
+    file: Path, records: Sequence[TableRow], finder: VideoFinder, options: PairingOptions
 ) -> PairingResult:
     """Pair generated videos by path column or by file name, whichever matches more videos."""
     table = (
@@ -192,7 +192,7 @@ def _pair_by_path_or_name(
 
 def _check_ids_against_folders(
     file: Path,
-    records: Sequence[Record],
+    records: Sequence[TableRow],
     pairs: dict[str, VideoCaptionPair],
     options: PairingOptions,
 ) -> None:

@@ -25,7 +25,7 @@ from demo_t2v.data.pairing.pairs import (
     parse_captions,
 )
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import TableRow
 
 TEXT_EXTENSIONS: Final = (".caption", ".txt")
 """Extensions of caption files. If a clip has both, `.txt` takes precedence."""
@@ -130,7 +130,7 @@ class SidecarFinder:
 
     def _get_stem(self, clip: str) -> str:
         is_folder = clip in self._finder.frame_folders or (
-            self._finder.is_restricted and self._finder.is_folder(clip)
+            self._finder.has_selected_clips and self._finder.is_folder(clip)
         )
         return clip if is_folder else _strip_extension(clip)
 
@@ -207,12 +207,12 @@ def pair_with_sidecars(
     if undecodable:
         count = f"{len(undecodable):,} of {len(found):,} caption files"
         names, example = format_examples([*undecodable]), next(iter(undecodable.values()))
-        if not finder.is_restricted:
+        if not finder.has_selected_clips:
             raise CodePageError(f"{finder.folder}: Cannot decode {count} ({names}). {example}")
         warn_once(f"Skipping {count} ({names}). {example}")
     pairs = {clip: pair for clip, pair in texts.items() if pair.captions}
     pairing = PairingResult.from_pairs(method, [*pairs.values()], [*found.values()])
-    if finder.is_restricted or allows_missing:
+    if finder.has_selected_clips or allows_missing:
         return pairing
     if uncaptioned := list_uncaptioned_clips(files, pairs):
         path = Path(uncaptioned[0])
@@ -233,8 +233,8 @@ def pair_with_sidecars(
     return pairing
 
 
-def _read_record(file: Path) -> Record:
+def _read_record(file: Path) -> TableRow:
     """Read a JSON file that holds an object, a caption or a list of captions."""
     content = read_json(file)
     fields = content if isinstance(content, dict) else {"caption": content}
-    return Record(str(file), [*fields.values()], 1, tuple(fields) or ("caption",))
+    return TableRow(str(file), [*fields.values()], 1, tuple(fields) or ("caption",))

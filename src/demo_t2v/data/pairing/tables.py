@@ -31,7 +31,7 @@ from demo_t2v.data.pairing.pairs import (
     parse_captions,
 )
 from demo_t2v.data.pairing.time_ranges import UNREADABLE, find_time_columns
-from demo_t2v.data.tables import Columns, Record, iter_records, normalize_column_name
+from demo_t2v.data.tables import Columns, TableRow, iter_records, normalize_column_name
 from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
 from demo_t2v.data.tables.records import get_spreadsheet_error, warn_about_spreadsheet_error
 from demo_t2v.data.video.sampling import TimeRange
@@ -43,7 +43,7 @@ _MAX_ERROR_LENGTH: Final = 32
 """Maximum length of a spreadsheet error such as `#REF!`."""
 
 
-def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
+def read_records(file: Path, options: PairingOptions) -> Iterator[TableRow]:
     """Stream the rows of a table or the lines of a list. Raises ClipError if it is unreadable."""
     path = (options.path_column or "").rpartition("/")[2]
     names = [
@@ -64,7 +64,7 @@ def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
         raise ClipError(str(error)) from None
 
 
-def collect_columns(records: Sequence[Record]) -> Cells:
+def collect_columns(records: Sequence[TableRow]) -> Cells:
     """Transpose records into columns, allowing for JSON records that have different keys."""
     names = {header: _normalize_header(header) for header in {r.header for r in records}}
     columns: dict[str, list[Any]] = {
@@ -89,7 +89,7 @@ def _normalize_header(header: Sequence[Any]) -> list[str]:
 
 def pair_with_table(
     table: str,
-    records: Iterable[Record],
+    records: Iterable[TableRow],
     finder: VideoFinder | None,
     options: PairingOptions,
     probe: bool = False,
@@ -101,14 +101,14 @@ def pair_with_table(
         options = PairingOptions(default_caption=options.default_caption)
     elif finder and _is_data_row(sample[0].header, finder):
         numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
-        sample.insert(0, Record(f"{table}, first row", sample[0].header, 0, ()))
+        sample.insert(0, TableRow(f"{table}, first row", sample[0].header, 0, ()))
         sample = [record._replace(header=numbers) for record in sample]
         records = (record._replace(header=numbers) for record in records)
     columns = collect_columns(sample)
     path = choose_path_column(table, columns, finder, options.path_column, probe)
     if path is None:
         return None
-    is_training = not (finder and finder.is_restricted)
+    is_training = not (finder and finder.has_selected_clips)
     reader = RowReader(table, columns, path.names, options, is_training)
     method = table
     if sample[0].header:
@@ -160,7 +160,7 @@ class RowReader:
         times = f"times in {format_names(self._times.names)}, " if self._times else ""
         return f"{times}captions in {format_names(names)}{hint}"
 
-    def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[VideoCaptionPair]:
+    def read(self, records: Iterable[TableRow], warn: bool = False) -> Iterator[VideoCaptionPair]:
         """Yield a video-caption pair for each record and time range.
 
         A record with a spreadsheet error is skipped. If that loses a training clip, the record gets
@@ -290,7 +290,7 @@ def _resolve_keys(
                     f"videos in {finder.folder}, which mixes up their captions. Remove the rows of "
                     "the folders that you do not have."
                 )
-        if finder.is_restricted:
+        if finder.has_selected_clips:
             exact = [clip for clip in found if clip == pair.key and "/" in clip]
             yield from (pair._replace(key=clip) for clip in exact or found)
         elif not found or finder.is_valid_path(pair.key, found):

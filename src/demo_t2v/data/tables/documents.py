@@ -13,12 +13,12 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.limits import MAX_YAML_TABLE_LENGTH, MAX_YAML_TABLE_VALUES
 from demo_t2v.core.text_files import parse_json_values
 from demo_t2v.data.tables.columns import Columns
-from demo_t2v.data.tables.records import MEDIA_FILE_NAME, CheckCount, Record
+from demo_t2v.data.tables.records import MEDIA_FILE_NAME, CheckCount, TableRow
 
 
 def convert_mappings(
     rows: Iterable[dict[str, Any]], name: str, columns: Columns
-) -> Iterator[Record]:
+) -> Iterator[TableRow]:
     """Yield a record for each mapping of column names to values."""
     indices: dict[tuple[str, ...], list[int | None]] = {}
     for number, row in enumerate(rows, start=1):
@@ -29,7 +29,7 @@ def convert_mappings(
         if header not in indices:
             indices[header] = columns.find(header)
         values = [None if cell != cell else cell for cell in row.values()]  # pandas writes NaN
-        yield Record(f"{name}, row {number}", values, number, header, indices[header])
+        yield TableRow(f"{name}, row {number}", values, number, header, indices[header])
 
 
 def unwrap_rows(
@@ -44,7 +44,7 @@ def unwrap_rows(
     record_lists = [*filter(_is_record_list, first.values())]
     columns = columns.adapt([first, *(records[0] for records in record_lists)])
     found = columns.find(first)
-    cells = Record(name, [*first.values()], 1, (), found).cells
+    cells = TableRow(name, [*first.values()], 1, (), found).cells
     # If a caption table is a single JSON object, its keys may be file names without extensions.
     any_key = not columns.are_prompts and not following and found == [None, None]
     if first and not any(cells) and all(_is_table_row(*item, any_key) for item in first.items()):

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Final
 
 from demo_t2v.data.tables.columns import Columns
-from demo_t2v.data.tables.records import NON_DATA, CheckCount, Record, report_comments
+from demo_t2v.data.tables.records import NON_DATA, CheckCount, TableRow, report_comments
 
 _BULLETS: Final = (
     r"[-*+>\xb7\u2013\u2014\u2022\u2023\u25a0-\u25ff\u2610-\u2612\u2713\u2714\uf0b7]|o(?=\t)"
@@ -28,7 +28,7 @@ _IN_QUOTES: Final = re.compile(
 
 def parse_list(
     lines: Iterable[str], name: str, columns: Columns, check_count: CheckCount
-) -> Iterator[Record]:
+) -> Iterator[TableRow]:
     """Yield one row per line of a plain list, stripping bullets, numbers and quotes.
 
     Comments, headings and code fences are skipped, as are lines that end in a colon and
@@ -66,5 +66,5 @@ def parse_list(
             text = text[start.end() :]
         if inner := _IN_QUOTES.fullmatch(text):
             text = "".join(filter(None, inner.groups())).replace('""', '"')
-        yield Record(f"{name}, line {filled[index]}", [text], index + 1, (), indices)
+        yield TableRow(f"{name}, line {filled[index]}", [text], index + 1, (), indices)
     report_comments(name, [filled[index] for index in sorted(comments)])

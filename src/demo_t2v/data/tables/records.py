@@ -24,7 +24,7 @@ CheckCount = Callable[[int], None]
 """Raises an error if a table may not have this many rows."""
 
 
-class Record(NamedTuple):
+class TableRow(NamedTuple):
     """A non-blank row with all of its columns."""
 
     where: str

@@ -25,7 +25,7 @@ from demo_t2v.data.tables.records import (
     MEDIA_FILE_NAME,
     NON_DATA,
     CheckCount,
-    Record,
+    TableRow,
     report_comments,
     warn_about_spreadsheet_error,
 )
@@ -48,7 +48,7 @@ _log = get_rank_zero_logger(__name__)
 
 def iter_records(
     stream: BinaryIO, name: str, columns: Columns, check_count: CheckCount = lambda _: None
-) -> Iterator[Record]:
+) -> Iterator[TableRow]:
     """Yield the rows of a seekable stream that holds the file `name`.
 
     The format and delimiter are detected from the content. A title above the header is skipped, as
@@ -70,7 +70,7 @@ def iter_records(
 
 def _read_text(
     text: TextIO, name: str, columns: Columns, check_count: CheckCount
-) -> Iterator[Record]:
+) -> Iterator[TableRow]:
     extension = name.lower().rpartition(".")[2]
     is_text_file = extension == "txt" or (extension == "md" and columns.are_prompts)
     is_prompt_list = is_text_file and columns.are_prompts
@@ -106,7 +106,7 @@ def _peek(text: TextIO) -> str:
 
 def _read_sheet(
     sheet: Worksheet, name: str, columns: Columns, check_count: CheckCount
-) -> Iterator[Record]:
+) -> Iterator[TableRow]:
     texts = [[str(convert_to_csv_value(cell)).strip() for cell in row] for row in sheet.rows]
     texts = [["" if text == NO_RESULT else text for text in row] for row in texts]
     lines = [" ".join(filter(None, cells)) for cells in texts]
@@ -137,7 +137,7 @@ def _report_missing_header(name: str, columns: Columns) -> None:
 
 def _read_body(
     rows: Iterable[tuple[int, list[Any], list[str]]], name: str, header: Line
-) -> Iterator[Record]:
+) -> Iterator[TableRow]:
     """Yield the data among the (line number, cells, lines of text) that follow a header."""
     if header.cells:
         header.columns.check_header(header.cells, name)
@@ -157,7 +157,7 @@ def _read_body(
         if last in str(cells[-1]) and [*map(normalize_column_name, cells)] == names:
             comments.append(line)  # concatenated files repeat the header
         elif may_be_plain and len(cells) == width and text[0][:1].isalnum():
-            yield Record(where, cells, number, written, found)  # fast path for millions of rows
+            yield TableRow(where, cells, number, written, found)  # fast path for millions of rows
         elif is_markdown and _HEADER_SEPARATOR.match(text[0]):
             continue
         elif NON_DATA.match(text[0]) or (is_markdown and "|" not in "".join(text)):
@@ -167,7 +167,7 @@ def _read_body(
             fewest_cells = min(fewest_cells, len(values))
             if len(cells) <= width and _may_be_split(values, text, header):
                 doubtful.append((where, values))
-            yield Record(where, values, number, written, found)
+            yield TableRow(where, values, number, written, found)
     _check_split_rows(doubtful, fewest_cells, header)
     report_comments(name, comments)
 

@@ -31,7 +31,7 @@ from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.recipe.status import StageStatus
 from demo_t2v.training.requirements import check_requirements
-from demo_t2v.training.run import Record, train_stage
+from demo_t2v.training.run import MetricsRecord, train_stage
 from demo_t2v.training.run_conflicts import DEFAULT_SIZE_KEYS, RunConflictError
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.settings import RunSettings
@@ -50,7 +50,7 @@ class RecipeProgress:
     """Position of the stage in the recipe, starting at 1."""
     is_finished: bool = False
     """True if an earlier run has already finished the stage."""
-    record: Record | None = None
+    record: MetricsRecord | None = None
     """The log record, or None at the start of the stage."""
     num_steps: int = 0
     """Number of steps planned for the stage."""
@@ -202,7 +202,7 @@ def _count_equivalent_steps(recipe: Recipe, stages: Sequence[Stage], current: St
 
 def _train(
     recipe: Recipe, stage: Stage, budget: TimeBudget | None, processes: int
-) -> Iterator[tuple[int, Record]]:
+) -> Iterator[tuple[int, MetricsRecord]]:
     """Train one stage, yielding each log record together with the planned number of steps."""
     status = StageStatus(recipe, stage)
     if status.is_at_last_step and (budget is None or recipe.has_fixed_steps(stage)):
@@ -239,7 +239,7 @@ def _train(
             raise status.adapt_advice(error) from None
 
 
-def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Generator[Record]:
+def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Generator[MetricsRecord]:
     """Train a stage in several processes, and yield the log records of rank 0."""
     command = [sys.executable, "-m", "demo_t2v", "train", "--json"]
     command += [f"--config={recipe.get_config_path(stage)}", *recipe.get_stage_overrides(stage)]
