@@ -3,36 +3,38 @@
 from __future__ import annotations
 
 import posixpath
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.errors import ClipError
-from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.data.file_types import (
     IMAGE_EXTENSIONS,
-    TABLE_EXTENSIONS,
     VIDEO_EXTENSIONS,
-    strip_media_extension,
 )
-from demo_t2v.data.folder import warn_about_unused_files
-from demo_t2v.data.pairing.columns import CAPTION_WORD
-from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
-from demo_t2v.data.pairing.lists import split_names_and_captions
+from demo_t2v.data.pairing.finder import VideoFinder, is_image
+from demo_t2v.data.pairing.folder_tables import (
+    OTHER_TEXT,
+    find_splits,
+    holds_settings,
+    is_likely_table,
+    list_tables,
+    merge_equal_tables,
+    rank_table,
+    read_named_lines,
+    warn_about_unpaired_clips,
+)
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
     CodePageError,
     MissingCaptionsError,
     PairingOptions,
     PairingResult,
-    SeveralTablesError,
     VideoCaptionPair,
 )
-from demo_t2v.data.pairing.rules import is_plain_list, pair_with_file
+from demo_t2v.data.pairing.rules import pair_with_file
 from demo_t2v.data.pairing.sidecars import (
     JSON_EXTENSIONS,
     TEXT_EXTENSIONS,
@@ -40,16 +42,11 @@ from demo_t2v.data.pairing.sidecars import (
     list_uncaptioned_clips,
     pair_with_sidecars,
 )
-from demo_t2v.data.pairing.tables import read_records
 from demo_t2v.data.tables import TableRow
 from demo_t2v.data.tables.columns import WEBVID_CAPTION, WEBVID_PATH
 
-_HF_METADATA_FILES: Final = ("dataset_dict", "dataset_info", "dataset_infos")
-"""Metadata files of Hugging Face datasets, which are never caption tables."""
 _MAX_TABLES: Final = 50
 """Maximum number of files that are tried as the caption table."""
-_OTHER_TEXT: Final = 3
-"""Rank that `_rank_table` assigns to text files other than `captions.txt` and `metadata.txt`."""
 
 
 def pair_videos(
@@ -119,12 +116,12 @@ def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> 
             raise
         except ClipError as error:  # the files may be empty placeholders next to a table
             errors.append(error)
-    tables = _list_tables(finder)
-    top_level = [table for table in tables if "/" not in table and _rank_table(table) < _OTHER_TEXT]
+    tables = list_tables(finder)
+    top_level = [table for table in tables if "/" not in table and rank_table(table) < OTHER_TEXT]
     unmatched: list[PairingResult] = []
     if pairing := _choose_table(finder, top_level, options, errors, unmatched):
         return pairing
-    if not adjacent and not unmatched and (parts := _find_splits(finder, tables)):
+    if not adjacent and not unmatched and (parts := find_splits(finder, tables)):
         try:
             return _pair_splits(finder, parts, options)
         except AmbiguityError:
@@ -165,40 +162,6 @@ def _is_complete(files: Mapping[str, str | None]) -> bool:
     return bool(captioned) and not list_uncaptioned_clips(files, captioned)
 
 
-def _list_tables(finder: VideoFinder) -> list[str]:
-    """List the files that could be caption tables."""
-    clips = (*finder.clips, *finder.frame_folders)
-    names = {normalize_name(posixpath.basename(clip)) for clip in clips}
-    names |= {strip_media_extension(name) for name in names}
-    tables, sidecars = [], []
-    for file in finder.files:
-        stem, extension = posixpath.splitext(normalize_name(posixpath.basename(file)))
-        if extension in (".txt", ".json") and stem in names:
-            sidecars.append(file)
-        elif (
-            extension in TABLE_EXTENSIONS or extension == ".txt"
-        ) and stem not in _HF_METADATA_FILES:
-            tables.append(file)
-    # A lone sidecar may be a table instead: `train.json` may describe the videos in `train/`.
-    if len(sidecars) == 1:
-        return tables + sidecars
-    series = {re.sub(r"\d+", "0", file) for file in sidecars}  # `2.json` may lack its video
-    return [table for table in tables if re.sub(r"\d+", "0", table) not in series]
-
-
-def _rank_table(table: str) -> int:
-    """Rank `metadata.csv` and `captions.csv` first, then other tables, then text files."""
-    stem, extension = posixpath.splitext(posixpath.basename(table).lower())
-    return 2 * (extension == ".txt") + (stem not in ("metadata", "captions"))
-
-
-def _is_likely_table(table: str) -> bool:
-    """Return False for text files that are unlikely to be tables, such as `README.txt`."""
-    name = posixpath.basename(table).lower().replace("_", " ")
-    has_captions = CAPTION_WORD.search(name) is not None and "negative" not in name
-    return _rank_table(table) < _OTHER_TEXT or has_captions
-
-
 def _choose_table(
     finder: VideoFinder,
     tables: Sequence[str],
@@ -211,15 +174,15 @@ def _choose_table(
     If a file that is likely to be a table fails with an error, the error is appended to `errors`.
     Tables that match no existing file are appended to `unmatched`.
     """
-    for rank in sorted({*map(_rank_table, tables)}):
+    for rank in sorted({*map(rank_table, tables)}):
         found: dict[str, PairingResult] = {}
-        for table in [table for table in tables if _rank_table(table) == rank][:_MAX_TABLES]:
+        for table in [table for table in tables if rank_table(table) == rank][:_MAX_TABLES]:
             file = finder.folder / table
-            is_likely = _is_likely_table(table)
+            is_likely = is_likely_table(table)
             try:
                 # A text file that is unlikely to be a table is used only if it lists video names.
-                records = None if is_likely else _read_named_lines(file, options)
-                if records == [] or (rank and _holds_settings(file, finder, options)):
+                records = None if is_likely else read_named_lines(file, options)
+                if records == [] or (rank and holds_settings(file, finder, options)):
                     continue
                 pairing = pair_with_file(file, finder, options, records)
             except AmbiguityError:
@@ -237,96 +200,13 @@ def _choose_table(
                 unmatched.append(pairing)
         with_videos = [t for t, p in found.items() if p.example and not is_image(p.example.key)]
         if best := with_videos or [*found]:
-            pairing = _merge_equal_tables({table: found[table] for table in best}, finder.folder)
+            pairing = merge_equal_tables({table: found[table] for table in best}, finder.folder)
             if options.default_caption is not None:
                 return pairing
-            return replace(
-                pairing, pairs=_warn_about_unpaired_clips(pairing.pairs, best[0], finder)
-            )
+            return replace(pairing, pairs=warn_about_unpaired_clips(pairing.pairs, best[0], finder))
         if rank == 0 and unmatched:
             break
     return None
-
-
-def _merge_equal_tables(found: dict[str, PairingResult], folder: Path) -> PairingResult:
-    """Return the first table's pairing. Raises SeveralTablesError if another one differs."""
-    first, *others = found.values()
-    if not others:
-        return first
-    pairs = []
-    for pair, *copies in zip_longest(first.pairs, *(other.pairs for other in others)):
-        if any(copy != pair for copy in copies):
-            raise SeveralTablesError(
-                f"{folder} contains several caption tables ({format_examples([*found])}).",
-                remedy="Choose one with --captions, or with `captions` in a config.",
-            )
-        pairs.append(pair)
-    return replace(first, pairs=pairs)
-
-
-def _holds_settings(file: Path, finder: VideoFinder, options: PairingOptions) -> bool:
-    """Return True for a config or result file among videos whose captions are optional.
-
-    Such a file is one JSON record that names no video, although `"steps": 1` matches `1.mp4`.
-    """
-    if not finder.has_selected_clips or len(finder.clips) < 2 or file.suffix.lower() != ".json":
-        return False
-    records = [*islice(read_records(file, options), 2)]
-    cells = (str(cell) for record in records for cell in record.values)
-    return len(records) == 1 and all(strip_media_extension(cell) == cell for cell in cells)
-
-
-def _read_named_lines(file: Path, options: PairingOptions) -> list[TableRow]:
-    """Read a text file that may be a table, or return [] if it is other text."""
-    try:
-        lines = [*read_records(file, options)]
-    except CodePageError:
-        if re.search(rb"(?i)\.(avi|gif|mkv|mov|mp4|webm)\s*[,;|\t]", file.read_bytes()):
-            raise
-        return []  # such as a README file
-    if not is_plain_list(lines):
-        return lines
-    if all(re.fullmatch(r"\S+\s+\d+", line.values[0]) for line in lines):
-        return []  # a split with class numbers, such as UCF-101's trainlist01.txt
-    return split_names_and_captions(lines) or []
-
-
-def _warn_about_unpaired_clips(
-    pairs: Iterable[VideoCaptionPair], table: str, finder: VideoFinder
-) -> Iterator[VideoCaptionPair]:
-    """Yield the pairs, then warn about any clips that were left unpaired."""
-    if finder.has_selected_clips:
-        yield from pairs
-        return
-    unused = dict.fromkeys(finder.clips)
-    for pair in pairs:
-        for file in finder.find_referenced_files(pair.key):
-            unused.pop(file, None)
-        yield pair
-    warn_about_unused_files(finder.folder, [finder.folder / clip for clip in unused])
-    total, unlisted = (
-        sum(not is_image(clip) for clip in clips) for clips in (finder.clips, unused)
-    )
-    if 2 * unlisted > total:
-        warn_once(
-            f"{finder.folder / table} lists only {total - unlisted:,} of the {total:,} videos. Add "
-            "rows for the remaining videos, or choose another table with --captions or another "
-            "column with --path-column (`captions` or `path_column` in a config)."
-        )
-
-
-def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
-    """Return the subfolders that each have their own caption table.
-
-    Hugging Face datasets store their splits this way. The subfolders are returned only if together
-    they contain all the clips.
-    """
-    homes, parts = {*map(posixpath.dirname, filter(_is_likely_table, tables))}, set()
-    for folder in {*map(posixpath.dirname, list_uncaptioned_clips(finder.clips, ()))}:
-        while folder and folder not in homes:
-            folder = posixpath.dirname(folder)
-        parts.add(folder)
-    return [] if "" in parts else sorted(parts, key=lambda part: part.split("/"))
 
 
 def _pair_splits(
