@@ -15,7 +15,7 @@ import torch
 
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.config import FolderDatasetConfig, WebvidDatasetConfig
-from demo_t2v.training.data import chunk_encoder, chunks, feature_cache
+from demo_t2v.training.data import cache_writer, chunk_encoder, chunks, feature_cache
 from demo_t2v.training.data.features import FeatureSpec
 
 EDITS = (
@@ -70,9 +70,9 @@ def stand_ins():
             (VideoClips, "_can_open", can_open),
             (chunks, "CHUNK_SIZE", 6),
             (chunk_encoder, "PART_SIZE", 2),
-            (feature_cache, "list_required_features", list_features),
-            (feature_cache, "check_config", lambda _: None),
-            (feature_cache, "log_video_summary", lambda *_, **__: None),
+            (cache_writer, "list_required_features", list_features),
+            (cache_writer, "check_config", lambda _: None),
+            (cache_writer, "log_video_summary", lambda *_, **__: None),
             (os, "fsync", lambda _: None),
         ):
             stack.enter_context(patch.object(owner, name, value))

@@ -12,7 +12,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.training.data import feature_cache
+from demo_t2v.training.data import cache_files, cache_reader, feature_cache, video_versions
 from helpers.cache_model import (
     EDITS,
     MODES,
@@ -249,15 +249,15 @@ def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
             (config.latents / name).unlink(missing_ok=True)
         return safe_open(*args, **options)
 
-    monkeypatch.setattr(feature_cache, "safe_open", delete_and_open)
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: write(new)))
+    monkeypatch.setattr(cache_files, "safe_open", delete_and_open)
+    monkeypatch.setattr(cache_files, "time", SimpleNamespace(sleep=lambda _: write(new)))
     for reads in count(1):
         countdown = reads
         if role == "encoder":
             write(old)
             assert refresh(config) == expected
         else:
-            assert len(feature_cache.get_cached_video_sizes(config.latents)) == 3
+            assert len(cache_reader.get_cached_video_sizes(config.latents)) == 3
             cache = feature_cache.open_cache(config)
             assert cache.read_video_key(0) == downloaded.rows[0][0]
             assert cache[0][0] == expected[0][0]
@@ -269,10 +269,10 @@ def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
 def test_opening_waits_a_limited_time_for_a_missing_file(downloaded, monkeypatch):
     config = downloaded.configure("cache")
     (config.latents / "00000.flow.safetensors").unlink()
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr(cache_files, "time", SimpleNamespace(sleep=lambda _: None))
     with pytest.raises(ConfigError, match=r"00000\.flow\.safetensors is missing"):
         feature_cache.open_cache(config)
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
+    monkeypatch.setattr(cache_files, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
     assert len(feature_cache.open_cache(config)) == 3
 
 
@@ -280,7 +280,7 @@ def test_waiting_reader_does_not_combine_old_and_new_files(downloaded, monkeypat
     config = downloaded.configure("cache")
     cache = feature_cache.open_cache(config)
     (config.latents / "00000.flow.safetensors").unlink()
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
+    monkeypatch.setattr(cache_files, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
     caption, features = cache[0]
     assert caption == downloaded.rows[0][1]
     assert features["latents"].equal(features["flow"])
@@ -302,15 +302,15 @@ def test_encoder_recovers_after_deleting_the_new_files_of_another(downloaded, mo
 
 def test_encoder_does_not_wait_for_files_that_it_can_write(table, monkeypatch):
     """Another process deletes a chunk as outdated while this one hashes the chunk's videos."""
-    record_videos = feature_cache.VideoChangeDetector.record_videos
+    record_videos = video_versions.VideoChangeDetector.record_videos
 
     def delete_and_build(self, number):
         for file in table.root.glob(f"cache/{number:05d}.*.safetensors"):
             file.unlink()
         return record_videos(self, number)
 
-    monkeypatch.setattr(feature_cache.VideoChangeDetector, "record_videos", delete_and_build)
+    monkeypatch.setattr(video_versions.VideoChangeDetector, "record_videos", delete_and_build)
     monkeypatch.setattr(
-        feature_cache, "time", SimpleNamespace(sleep=lambda _: pytest.fail("The encoder waited."))
+        cache_files, "time", SimpleNamespace(sleep=lambda _: pytest.fail("The encoder waited."))
     )
     add_flow(table)

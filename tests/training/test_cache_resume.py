@@ -236,7 +236,7 @@ def test_every_video_of_a_long_table_is_checked(world, tmp_path, monkeypatch, fr
     for file in video.parent.iterdir():  # as after copying
         file.touch()
     assert encode(config) == 0
-    monkeypatch.setattr("demo_t2v.training.data.fingerprints.hash_clip", pytest.fail)
+    monkeypatch.setattr("demo_t2v.training.data.cache_inputs.hash_clip", pytest.fail)
     assert encode(config) == 0
     for file in video.parent.iterdir():
         file.unlink()

@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import feature_cache
+from demo_t2v.training.data import cache_ranks, cache_reader, feature_cache
 from demo_t2v.training.data.chunks import SourceChunks
 from demo_t2v.training.data.feature_cache import (
     cache_clip_features,
@@ -223,7 +223,7 @@ def test_number_of_open_files_is_limited(
 ) -> None:
     config = configure(world, tmp_path, "sprites", f"latents={shared_cache}")
     whole = [open_cache(config)[number] for number in range(CLIPS)]
-    monkeypatch.setattr(feature_cache, "_OPEN_FILES", 1)
+    monkeypatch.setattr(cache_reader, "_OPEN_FILES", 1)
     cache = open_cache(config)
     for number in (*range(CLIPS), 0):
         caption, features = cache[number]
@@ -238,7 +238,7 @@ def test_only_rank_0_checks_the_files_while_the_others_wait(world, tmp_path, mon
     source = {"type": "folder", "folder": str(world / "data")}
     config, own = configure(world, tmp_path, source, *LATENTS), local()
     store = torch.distributed.HashStore()
-    for module in (feature_cache, rank_store):
+    for module in (cache_ranks, rank_store):
         monkeypatch.setattr(module, "get_rank", lambda: own.rank)
     monkeypatch.setattr(feature_cache, "get_local_rank", lambda: own.rank % 2)
     monkeypatch.setattr(feature_cache, "get_node_name", lambda: own.rank // 2)

@@ -40,6 +40,7 @@ from demo_t2v.data.video.reading import (
 )
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.training.config import DenoiserTrainConfig, SpritesDatasetConfig, WebvidDatasetConfig
+from demo_t2v.training.data.cache_inputs import Input, Notes
 from demo_t2v.training.data.chunks import (
     CAPTIONS,
     PATHS,
@@ -48,7 +49,6 @@ from demo_t2v.training.data.chunks import (
     collect_dataset_settings,
     format_cache_key,
 )
-from demo_t2v.training.data.fingerprints import Input, Notes
 from demo_t2v.training.data.video_versions import INPUTS, READER, READER_VERSION, record_inputs
 
 ONE_CLIP_PER_VIDEO: Final = "one_clip_per_video"

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.video.paths import find_video
+from demo_t2v.training.data.cache_inputs import Input, Notes
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, TIME_RANGES, Chunks
-from demo_t2v.training.data.fingerprints import Input, Notes
 
 READER: Final = "reader"
 """The metadata key for the version of the video reader."""
