@@ -1,4 +1,7 @@
-"""Pair videos with their captions or prompts, for training and evaluation."""
+"""Pair videos with their captions or prompts, for training and evaluation.
+
+Start with `layouts.py`, which lists the rules in order.
+"""
 
 from demo_t2v.data.pairing.layouts import pair_videos
 from demo_t2v.data.pairing.pairs import (

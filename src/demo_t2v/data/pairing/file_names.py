@@ -40,8 +40,8 @@ def pair_by_file_name(
     Args:
         name: Name that identifies the list in messages.
         texts: Maps row numbers to prompts, in list order. The `key` of each pair is ignored.
-        finder: Provides the clips. Unless the finder is restricted to specific clips, matching by
-            number must account for every clip and every prompt.
+        finder: Provides the clips. Unless the caller has selected them, matching by number must
+            account for every clip and every prompt.
         first_number: The file number of the first prompt. If given, only positions are used.
         records: The table's rows, which may have a column of IDs.
 

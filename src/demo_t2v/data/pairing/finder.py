@@ -38,13 +38,18 @@ class ColumnMatch(NamedTuple):
 class VideoFinder:
     """Resolves names to the clips in a folder, listing the folder only when needed.
 
-    If `clips` is given, only those relative paths can match, and a name that occurs in several
-    subfolders matches all of them.
+    If `clips` is given, only those relative paths can match.
     """
 
     def __init__(self, folder: Path, clips: Sequence[str] | None = None) -> None:
         self.folder = folder
         self.has_selected_clips = clips is not None
+        """True if the caller has selected the clips, as evaluation and `learn-motion` do.
+
+        A clip then needs no caption, rows without a clip are dropped, and time ranges are ignored.
+        A name that occurs in several subfolders matches all of them. Numbers in file names need not
+        cover the whole list, and they replace a detected path column if they pair more clips.
+        """
         self._is_folder: dict[str, bool] = {}
         if clips is not None:
             self.clips = [*clips]

@@ -6,6 +6,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from enum import IntEnum
 from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Final
@@ -35,8 +36,17 @@ from demo_t2v.data.tables import TableRow
 
 _HF_METADATA_FILES: Final = ("dataset_dict", "dataset_info", "dataset_infos")
 """Metadata files of Hugging Face datasets, which are never caption tables."""
-OTHER_TEXT: Final = 3
-"""Rank that `rank_table` assigns to text files other than `captions.txt` and `metadata.txt`."""
+
+
+class TableRank(IntEnum):
+    """The order in which files are tried as the caption table."""
+
+    STANDARD_TABLE = 0
+    """`metadata.csv` or `captions.csv`, in any table format."""
+    OTHER_TABLE = 1
+    STANDARD_TEXT = 2
+    """`metadata.txt` or `captions.txt`."""
+    OTHER_TEXT = 3
 
 
 def list_tables(finder: VideoFinder) -> list[str]:
@@ -60,17 +70,20 @@ def list_tables(finder: VideoFinder) -> list[str]:
     return [table for table in tables if re.sub(r"\d+", "0", table) not in series]
 
 
-def rank_table(table: str) -> int:
-    """Rank `metadata.csv` and `captions.csv` first, then other tables, then text files."""
+def rank_table(table: str) -> TableRank:
+    """Rank a file by its name."""
     stem, extension = posixpath.splitext(posixpath.basename(table).lower())
-    return 2 * (extension == ".txt") + (stem not in ("metadata", "captions"))
+    is_standard = stem in ("metadata", "captions")
+    if extension == ".txt":
+        return TableRank.STANDARD_TEXT if is_standard else TableRank.OTHER_TEXT
+    return TableRank.STANDARD_TABLE if is_standard else TableRank.OTHER_TABLE
 
 
 def is_likely_table(table: str) -> bool:
     """Return False for text files that are unlikely to be tables, such as `README.txt`."""
     name = posixpath.basename(table).lower().replace("_", " ")
     has_captions = CAPTION_WORD.search(name) is not None and "negative" not in name
-    return rank_table(table) < OTHER_TEXT or has_captions
+    return rank_table(table) != TableRank.OTHER_TEXT or has_captions
 
 
 def merge_equal_tables(found: dict[str, PairingResult], folder: Path) -> PairingResult:

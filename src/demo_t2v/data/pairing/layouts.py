@@ -1,4 +1,38 @@
-"""Detect the layout of a dataset and match its videos to their captions."""
+"""Decide which caption each clip gets. `pair_videos` applies these rules in order.
+
+**Which file has the captions?** The file that the user passes. Otherwise, the folder is searched
+for the first layout that fits (`_LayoutSearch`):
+
+1. A `.txt` or `.caption` file next to every clip (`sidecars`).
+2. A table at the top of the folder that names an existing clip: `metadata.csv` or `captions.csv`
+   in any table format, then another table, then `metadata.txt` or `captions.txt` (`folder_tables`).
+3. Tables in subfolders that together hold all clips, if no clip has a caption file next to it and
+   no table of rule 2 merely lacks its videos. Each subfolder is searched from rule 1.
+4. A caption file for every clip, in any folder: text files, or else JSON files.
+5. Any other table or text file that names an existing clip, in the order of rule 2.
+6. An incomplete layout: caption files for only some clips, or else a table without its videos.
+
+If the user names a path or caption column, rules 1 and 4 skip the text files.
+
+**Which row of a table or list belongs to a clip?** The first that fits (`rules`):
+
+a. The row with the clip's path, file name or ID, in a column or at the start of a line (`tables`).
+b. The line at which a second list names the clip (`lists`).
+c. The row whose prompt is in the clip's name, unless rule d pairs more clips (`file_names`).
+d. The row whose ID, or else position, is the number in the clip's name (`file_names`). With
+   `--first-number`, the position is tried before all other rules.
+
+**Which column has the caption?** The one that the user names, then one with a conventional name,
+then the only one that looks like captions (`columns`). If no column is named like a caption,
+`content` and `motion` are joined. Of several captions, `pairs.choose_caption` samples one.
+
+**What if a clip has no caption?** With a default caption, a clip that is not listed gets its own
+caption file if it has one, and every clip that is left gets the default. Without a default, a clip
+that the table omits is not used, and a missing caption file is an error.
+
+Two equally plausible answers raise AmbiguityError. Evaluation and `learn-motion` pair only selected
+clips, which changes some rules: see `VideoFinder.has_selected_clips`.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +40,15 @@ import posixpath
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.errors import ClipError
-from demo_t2v.data.file_types import (
-    IMAGE_EXTENSIONS,
-    VIDEO_EXTENSIONS,
-)
+from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
 from demo_t2v.data.pairing.finder import VideoFinder, is_image
 from demo_t2v.data.pairing.folder_tables import (
-    OTHER_TEXT,
+    TableRank,
     find_splits,
     holds_settings,
     is_likely_table,
@@ -85,7 +117,7 @@ def pair_videos(
     if texts is not None:
         pairing = pair_with_file(texts, finder, options, records, probe=clips is None)
     elif finder is not None:
-        pairing = _pair_with_folder_captions(finder, options)
+        pairing = _LayoutSearch(finder, options).run()
     else:
         raise ValueError("Either `folder` or `texts` is required.")
     if finder is None or options.default_caption is None:
@@ -93,120 +125,170 @@ def pair_videos(
     return apply_default_caption(pairing, finder, options.default_caption)
 
 
-def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> PairingResult:
-    """Find the captions in a folder, trying the most specific layout first."""
-    if not finder.clips:
-        videos, images = (
-            ", ".join(sorted(extension[1:] for extension in extensions))
-            for extensions in (VIDEO_EXTENSIONS, IMAGE_EXTENSIONS)
+class _LayoutSearch:
+    """Tries the layouts of a folder in order, and remembers why the earlier ones did not fit."""
+
+    def __init__(self, finder: VideoFinder, options: PairingOptions) -> None:
+        if not finder.clips:
+            videos, images = (
+                ", ".join(sorted(extension[1:] for extension in extensions))
+                for extensions in (VIDEO_EXTENSIONS, IMAGE_EXTENSIONS)
+            )
+            raise ClipError(f"{finder.folder} contains no videos ({videos}) or images ({images}).")
+        self._finder, self._options = finder, options
+        columns = {options.path_column, options.caption_column}
+        self._has_named_column = bool(columns - {None, WEBVID_PATH, WEBVID_CAPTION})
+        self._text_files = SidecarFinder(finder, TEXT_EXTENSIONS)
+        self._adjacent_files = self._text_files.find_adjacent()
+        self._errors: list[ClipError] = []
+        """Why the layouts so far were unusable. The first error is the one to report."""
+        self._tables_without_videos: list[PairingResult] = []
+        """The readable tables in which no row was found to name an existing clip."""
+
+    def run(self) -> PairingResult:
+        """Return the pairing of the first layout that fits: rules 1 to 6 of the module."""
+        return (
+            self._try_adjacent_files()
+            or self._try_tables([table for table in self._tables if _is_top_level(table)])
+            or self._try_splits()
+            or self._try_caption_files()
+            or self._try_tables([table for table in self._tables if not _is_top_level(table)])
+            or self._use_incomplete_layout()
         )
-        raise ClipError(f"{finder.folder} contains no videos ({videos}) or images ({images}).")
-    sidecars = SidecarFinder(finder, TEXT_EXTENSIONS)
-    wants_table = {options.path_column, options.caption_column} - {
-        None,
-        WEBVID_PATH,
-        WEBVID_CAPTION,
-    }
-    adjacent = sidecars.find_adjacent()
-    errors: list[ClipError] = []
-    if adjacent and not wants_table and not list_uncaptioned_clips(finder.clips, adjacent):
+
+    @cached_property
+    def _tables(self) -> list[str]:
+        return list_tables(self._finder)
+
+    @cached_property
+    def _caption_files(self) -> dict[str, str | None]:
+        """Each clip's text file, or each clip's JSON file if text files caption fewer clips."""
+        layouts = []
+        if not self._has_named_column:
+            layouts.append(self._text_files.find_all())
+        if not any(map(_is_complete, layouts)):
+            layouts.append(SidecarFinder(self._finder, JSON_EXTENSIONS).find_all())
+        return max(layouts, key=lambda files: sum(map(bool, files.values())))
+
+    def _try_adjacent_files(self) -> PairingResult | None:
+        """Apply rule 1."""
+        files = {clip: self._adjacent_files.get(clip) for clip in self._finder.clips}
+        if self._has_named_column or not _is_complete(files):
+            return None
         try:
-            return pair_with_sidecars(finder, {c: adjacent.get(c) for c in finder.clips}, options)
+            return pair_with_sidecars(self._finder, files, self._options)
         except CodePageError:
             raise
         except ClipError as error:  # the files may be empty placeholders next to a table
-            errors.append(error)
-    tables = list_tables(finder)
-    top_level = [table for table in tables if "/" not in table and rank_table(table) < OTHER_TEXT]
-    unmatched: list[PairingResult] = []
-    if pairing := _choose_table(finder, top_level, options, errors, unmatched):
-        return pairing
-    if not adjacent and not unmatched and (parts := find_splits(finder, tables)):
+            self._errors.append(error)
+            return None
+
+    def _try_tables(self, tables: Sequence[str]) -> PairingResult | None:
+        """Apply rule 2 or 5: use the table of the best rank that names existing clips."""
+        for rank in TableRank:
+            candidates = [table for table in tables if rank_table(table) == rank]
+            found = {}
+            for table in candidates[:_MAX_TABLES]:
+                if pairing := self._try_table(table, rank):
+                    found[table] = pairing
+            if found:
+                return self._choose_table(found)
+            if rank == TableRank.STANDARD_TABLE and candidates and self._tables_without_videos:
+                break  # no lesser table replaces a `metadata.csv` whose videos are missing
+        return None
+
+    def _try_table(self, table: str, rank: TableRank) -> PairingResult | None:
+        """Return a table's pairing if it names an existing clip, and else note why it does not."""
+        finder, options = self._finder, self._options
+        file = finder.folder / table
+        is_likely = is_likely_table(table)
+        is_standard = rank == TableRank.STANDARD_TABLE
         try:
-            return _pair_splits(finder, parts, options)
+            # A text file that is unlikely to be a table is used only if it lists video names.
+            records = None if is_likely else read_named_lines(file, options)
+            if records == [] or (not is_standard and holds_settings(file, finder, options)):
+                return None
+            pairing = replace(pair_with_file(file, finder, options, records), sources=[table])
         except AmbiguityError:
             raise
         except ClipError as error:
-            errors.append(error)
-    layouts = [] if wants_table else [sidecars.find_all()]
-    if not any(map(_is_complete, layouts)):
-        layouts.append(SidecarFinder(finder, JSON_EXTENSIONS).find_all())
-    files = max(layouts, key=lambda files: sum(map(bool, files.values())))
-    if _is_complete(files):
+            has_default = options.default_caption and isinstance(error, MissingCaptionsError)
+            if is_standard and _is_top_level(table) and not has_default:
+                raise
+            if is_likely:
+                self._errors.append(error)
+            return None
+        if pairing.example is not None:
+            return pairing
+        if is_likely:
+            self._tables_without_videos.append(pairing)
+        return None
+
+    def _choose_table(self, found: Mapping[str, PairingResult]) -> PairingResult:
+        """Prefer tables of videos to tables of images. The remaining tables must be equal."""
+        with_videos = [t for t, p in found.items() if p.example and not is_image(p.example.key)]
+        best = with_videos or [*found]
+        pairing = merge_equal_tables({table: found[table] for table in best}, self._finder.folder)
+        if self._options.default_caption is not None:
+            return pairing
+        pairs = warn_about_unpaired_clips(pairing.pairs, best[0], self._finder)
+        return replace(pairing, pairs=pairs)
+
+    def _try_splits(self) -> PairingResult | None:
+        """Apply rule 3."""
+        if self._adjacent_files or self._tables_without_videos:
+            return None
+        parts = find_splits(self._finder, self._tables)
+        if not parts:
+            return None
         try:
-            return pair_with_sidecars(finder, files, options)
+            return _pair_splits(self._finder, parts, self._options)
+        except AmbiguityError:
+            raise
+        except ClipError as error:
+            self._errors.append(error)
+            return None
+
+    def _try_caption_files(self) -> PairingResult | None:
+        """Apply rule 4."""
+        if not _is_complete(self._caption_files):
+            return None
+        try:
+            return pair_with_sidecars(self._finder, self._caption_files, self._options)
         except CodePageError:
             raise
         except ClipError as error:  # the JSON files may hold only metadata
-            errors.insert(0, error)
-    others = [table for table in tables if table not in top_level]
-    if pairing := _choose_table(finder, others, options, errors, unmatched):
-        return pairing
-    if options.default_caption is not None:  # `apply_default_caption` pairs the remaining clips
-        errors = [error for error in errors if not isinstance(error, MissingCaptionsError)]
-        if errors and not unmatched:
-            raise errors[0]
-        return unmatched[0] if unmatched else PairingResult.from_pairs("", [])
-    if _is_complete(files) or not any(files.values()):
-        if unmatched:
+            self._errors.insert(0, error)
+            return None
+
+    def _use_incomplete_layout(self) -> PairingResult:
+        """Apply rule 6, or raise the error that best explains why no layout fits."""
+        files = self._caption_files
+        has_default = self._options.default_caption is not None
+        if any(files.values()) and not _is_complete(files) and not has_default:
+            return pair_with_sidecars(self._finder, files, self._options)
+        if self._tables_without_videos:
             # In a partially downloaded dataset, the existing videos may all be listed after the
             # sampled rows.
-            return unmatched[0]
-        if errors:
-            raise errors[0]
-    return pair_with_sidecars(finder, files, options)
+            return self._tables_without_videos[0]
+        for error in self._errors:
+            if not (has_default and isinstance(error, MissingCaptionsError)):
+                raise error
+        if has_default:  # `apply_default_caption` pairs all clips
+            return PairingResult.from_pairs("", [])
+        # There are no captions at all, which is an error unless the clips were selected.
+        return pair_with_sidecars(self._finder, files, self._options)
+
+
+def _is_top_level(table: str) -> bool:
+    """Return True for the tables of rule 2."""
+    return "/" not in table and rank_table(table) != TableRank.OTHER_TEXT
 
 
 def _is_complete(files: Mapping[str, str | None]) -> bool:
+    """Return True if every clip that needs a caption file has one."""
     captioned = {clip for clip, file in files.items() if file}
     return bool(captioned) and not list_uncaptioned_clips(files, captioned)
-
-
-def _choose_table(
-    finder: VideoFinder,
-    tables: Sequence[str],
-    options: PairingOptions,
-    errors: list[ClipError],
-    unmatched: list[PairingResult],
-) -> PairingResult | None:
-    """Return the pairing from the one table that refers to existing files, if such a table exists.
-
-    If a file that is likely to be a table fails with an error, the error is appended to `errors`.
-    Tables that match no existing file are appended to `unmatched`.
-    """
-    for rank in sorted({*map(rank_table, tables)}):
-        found: dict[str, PairingResult] = {}
-        for table in [table for table in tables if rank_table(table) == rank][:_MAX_TABLES]:
-            file = finder.folder / table
-            is_likely = is_likely_table(table)
-            try:
-                # A text file that is unlikely to be a table is used only if it lists video names.
-                records = None if is_likely else read_named_lines(file, options)
-                if records == [] or (rank and holds_settings(file, finder, options)):
-                    continue
-                pairing = pair_with_file(file, finder, options, records)
-            except AmbiguityError:
-                raise
-            except ClipError as error:
-                has_default = options.default_caption and isinstance(error, MissingCaptionsError)
-                if rank == 0 and "/" not in table and not has_default:
-                    raise
-                errors.extend([error] if is_likely else [])
-                continue
-            pairing = replace(pairing, sources=[table])
-            if pairing.example is not None:
-                found[table] = pairing
-            elif is_likely:
-                unmatched.append(pairing)
-        with_videos = [t for t, p in found.items() if p.example and not is_image(p.example.key)]
-        if best := with_videos or [*found]:
-            pairing = merge_equal_tables({table: found[table] for table in best}, finder.folder)
-            if options.default_caption is not None:
-                return pairing
-            return replace(pairing, pairs=warn_about_unpaired_clips(pairing.pairs, best[0], finder))
-        if rank == 0 and unmatched:
-            break
-    return None
 
 
 def _pair_splits(
@@ -217,7 +299,7 @@ def _pair_splits(
         if finder.has_selected_clips:
             clips = [c.removeprefix(f"{part}/") for c in finder.clips if c.startswith(f"{part}/")]
         subfolder = VideoFinder(finder.folder / part, clips)
-        return _pair_with_folder_captions(subfolder, options)
+        return _LayoutSearch(subfolder, options).run()
 
     pairs: list[VideoCaptionPair] = []
     sources: list[str] = []
@@ -232,7 +314,8 @@ def _pair_splits(
     example = example and example._replace(key=posixpath.join(shown, example.key))
     method = pairings[shown].method
     if len(parts) > 1:
-        method += f", and likewise in {len(parts) - 1:,} more subfolder{'s' * (len(parts) > 2)}"
+        noun = "subfolders" if len(parts) > 2 else "subfolder"
+        method += f", and likewise in {len(parts) - 1:,} more {noun}"
     return PairingResult(method, pairs, example, sources, pairings[shown].is_by_number)
 
 
@@ -243,10 +326,15 @@ def apply_default_caption(
     pairs = [*pairing.pairs]
     pairs += _pair_unlisted_clips(replace(pairing, pairs=pairs), finder)
     count = sum(not pair.captions and not pair.problem for pair in pairs)
-    methods = [pairing.method or "their caption files"] if count < len(pairs) else []
-    methods += [f"the default caption ({count:,} of {len(pairs):,})"] if count else []
+    methods = []
+    if count < len(pairs):
+        methods.append(pairing.method or "their caption files")
+    if count:
+        methods.append(f"the default caption ({count:,} of {len(pairs):,})")
     pairs = [p if p.captions or p.problem else p._replace(captions=(caption,)) for p in pairs]
-    example = pairing.example if pairing.has_captions else pairs[-1] if pairs else None
+    example = pairing.example
+    if not pairing.has_captions:
+        example = pairs[-1] if pairs else None
     return replace(pairing, method=" and ".join(methods), pairs=pairs, example=example)
 
 

@@ -1,13 +1,7 @@
 """Pair videos with the rows of one caption table or prompt file.
 
-The first of these rules that fits is used:
-
-1. A path, file name or ID in a column, or at the start of each line (`tables`, `lists`).
-2. A second list with one video per line (`lists`).
-3. The prompt in the video's name, which may be cut off if it fits only one prompt (`file_names`).
-4. The number in the video's name, as an ID or else as a row position (`file_names`).
-
-If two rules contradict each other, the error names the option that decides.
+These are rules a to d at the top of `layouts.py`. If two rules contradict each other, the error
+names the option that decides.
 """
 
 from __future__ import annotations
@@ -59,20 +53,20 @@ def pair_with_file(
         raise ClipError(f"{file} has a header but lists no videos.")
     if is_plain_list(sample):
         sample += rows
-        if not (split := split_names_and_captions(sample)):
+        if not (split := split_names_and_captions(sample)):  # rules b to d
             return _pair_with_caption_list(file, sample, finder, options)
         sample = split
-    if finder and finder.has_selected_clips:
+    if finder and finder.has_selected_clips:  # rule a, or rules c and d if they pair more clips
         return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
-    if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
-        if finder and pairing.example is None:
+    if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):  # rule a
+        if finder and pairing.example is None:  # rule d, because the IDs name no file
             return match_ids_to_numbers(
                 str(file), pairing, finder, _has_chosen_ids(sample, options)
             )
         if finder and _may_count_rows(sample, pairing, options):
             _check_ids_against_positions(file, finder, options)
         return pairing
-    return _pair_by_name(file, [*read_records(file, options)], finder, options)
+    return _pair_by_name(file, [*read_records(file, options)], finder, options)  # rules c and d
 
 
 def _has_chosen_ids(sample: Sequence[TableRow], options: PairingOptions) -> bool:
@@ -163,11 +157,9 @@ def _pair_by_path_or_name(
     file: Path, records: Sequence[TableRow], finder: VideoFinder, options: PairingOptions
 ) -> PairingResult:
     """Pair generated videos by path column or by file name, whichever matches more videos."""
-    table = (
-        None
-        if options.first_number is not None
-        else pair_with_table(str(file), records, finder, options)
-    )
+    table = None
+    if options.first_number is None:
+        table = pair_with_table(str(file), records, finder, options)
     by_path = {pair.key: pair for pair in table.pairs} if table else {}
     if table is None or not (by_path or options.path_column):
         return _pair_by_name(file, records, finder, options)

@@ -125,7 +125,8 @@ class SidecarFinder:
                     f"{self._finder.folder}: The caption file {files[0]} matches both "
                     f"{owners[files[0]]} and {clip}. Put a separate caption file next to each clip."
                 )
-            found |= dict.fromkeys([clip], files[0]) if files else {}
+            if files:
+                found[clip] = files[0]
         return found
 
     def _get_stem(self, clip: str) -> str:
@@ -182,7 +183,7 @@ def pair_with_sidecars(
     """Read the caption file of each clip.
 
     Raises CodePageError if a file is not Unicode, and unless `allows_missing` is set,
-    MissingCaptionsError if a clip has no caption. A restricted `finder` skips both kinds of clips.
+    MissingCaptionsError if a clip has no caption. Selected clips are skipped in both cases.
     """
     found = {clip: file for clip, file in files.items() if file}
     first = next(iter(found.values()), "")

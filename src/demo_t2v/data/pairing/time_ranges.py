@@ -156,8 +156,10 @@ def _may_hold_times(texts: Sequence[str]) -> bool:
 def _holds_ranges(texts: Sequence[str]) -> bool:
     """Return True if most of the cells with times have a start and an end."""
     texts = [text for text in texts if not re.match(r"\d+([-.])\d+\1", text)]  # dates
-    times = filter(_TIMES.fullmatch, texts)
-    counts = [len(_TIME.findall(text)) + text.endswith("-") for text in times]  # as in `20-`
+    counts = []
+    for text in filter(_TIMES.fullmatch, texts):
+        count = len(_TIME.findall(text))
+        counts.append(count + 1 if text.endswith("-") else count)  # `20-` has an open end
     if not counts:
         return 2 * sum(bool(_WORDY_RANGE.fullmatch(text)) for text in texts) > len(texts)
     return 2 * sum(count % 2 == 0 for count in counts) > len(counts)
