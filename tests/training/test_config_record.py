@@ -10,7 +10,7 @@ from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.config_record import ConfigRecord, prepare_recorded_config
+from demo_t2v.training.config_record import ConfigRecord, unset_written_defaults
 from demo_t2v.training.data import fingerprints
 from demo_t2v.training.data.sources import open_clip_source
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
@@ -169,8 +169,7 @@ def test_credentials_are_not_stored(start):
 
 def load_record(*overrides):
     config = load(AnyTrainConfig, RECORD, overrides)
-    prepare_recorded_config(config, RECORD, [item.partition("=")[0] for item in overrides])
-    return config
+    return unset_written_defaults(config, RECORD, [item.partition("=")[0] for item in overrides])
 
 
 @pytest.mark.parametrize(

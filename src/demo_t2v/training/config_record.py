@@ -1,4 +1,7 @@
-"""Record a run's config and the settings and data of its steps, and find what has changed since."""
+"""Record a run's config and the settings and data of its steps, and find what has changed since.
+
+The top of `settings.py` explains where the values come from, and what each file is for.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import yaml
 from pydantic import TypeAdapter
@@ -65,6 +68,7 @@ SCRATCH_KEEP_LAST: Final = 2
 SAMPLING_KEYS: Final = (*DEFAULT_KEYS, "guidance_interval")
 """The config keys that set the exported model's default call arguments."""
 _HEADER_START: Final = "# Written by demo-t2v train. Pass this file to --config."
+"""Part of the stored format: runs recognize their record by this text, so never reword it."""
 _UNSET_IF_DEFAULT: Final = ("_weight", "tensorboard", "keep_last")
 _IMPLICIT_KEYS: Final = {"num_workers", "world", "autoencoder", "clip"}
 """Keys whose defaults depend on the machine or on other keys, so setting them has an effect."""
@@ -76,6 +80,7 @@ _KEYS_OF_FINISHED_RUNS: Final = {
     "keep_every",
 }
 
+Config = TypeVar("Config", bound=TrainConfig)
 _log = logging.getLogger(__name__)
 
 
@@ -262,26 +267,29 @@ class ConfigRecord:
         return bool(changes)
 
 
-def prepare_recorded_config(config: TrainConfig, file: Path, overridden: Collection[str]) -> None:
-    """If this package wrote the config `file`, unset the defaults that must not look chosen.
+def unset_written_defaults(config: Config, file: Path, overridden: Collection[str]) -> Config:
+    """Return a copy of `config` in which the defaults that this package wrote do not look chosen.
 
-    In an edited record, only the default of `keep_last` is unset.
+    A key counts as chosen by the user if it is in pydantic's `model_fields_set`. That is wrong for
+    the defaults in a config record, or in a config `file` of `--from-scratch`. In an edited record,
+    only the default of `keep_last` is unset.
 
     Raises ConfigError if the overrides do not replace all redacted dataset arguments.
     """
-    is_scratch_default = config.keep_last == SCRATCH_KEEP_LAST and "keep_last" not in overridden
-    if is_scratch_default and file.with_name(SOURCE_FILE).is_file():
-        config.model_fields_set.discard("keep_last")
-    if not _is_record(file):
-        return
-    is_unedited = _is_unedited(file)
-    if is_unedited and (problem := describe_redacted_datasets(config)):
-        raise ConfigError(f"{file}: {problem}")
-    suffixes = _UNSET_IF_DEFAULT if is_unedited else ("keep_last",)
-    for key, info in type(config).model_fields.items():
-        is_default = getattr(config, key) == info.default
-        if key.endswith(suffixes) and is_default and key not in overridden:
-            config.model_fields_set.discard(key)
+    unset = set()
+    if config.keep_last == SCRATCH_KEEP_LAST and file.with_name(SOURCE_FILE).is_file():
+        unset.add("keep_last")
+    if _is_record(file):
+        is_unedited = _is_unedited(file)
+        if is_unedited and (problem := describe_redacted_datasets(config)):
+            raise ConfigError(f"{file}: {problem}")
+        suffixes = _UNSET_IF_DEFAULT if is_unedited else ("keep_last",)
+        for key, info in type(config).model_fields.items():
+            if key.endswith(suffixes) and getattr(config, key) == info.default:
+                unset.add(key)
+    copy = config.model_copy()
+    copy.model_fields_set.difference_update(unset - set(overridden))
+    return copy
 
 
 def _list_implicit_keys(settings: TrainedSettings) -> set[str]:

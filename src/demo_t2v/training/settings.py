@@ -1,8 +1,32 @@
-"""Remember a run's overrides and defaults, and apply them to the commands that continue it.
+"""Decide where each setting of a training command comes from, and remember it in the run.
 
-An override stays until a later override, or an edit of its key in the config file, replaces it. To
-notice such an edit, the run stores a hash of the file's value next to the override. Defaults and
-values of `auto` stay as they were when the run started. Starting over forgets all of them.
+`load_run` gives each key the first of these values that exists:
+
+1. An override in this command. Options such as `--steps` are overrides too.
+2. An override that the run remembers from an earlier command. It stays until rule 1, or an edit of
+   its key in the config file, replaces it. To notice such an edit, the run stores a hash of the
+   file's value next to the override. Secrets and the `COMMAND_KEYS` are never remembered.
+3. For a stage of a recipe, the value that the recipe sets.
+4. The value in the config file.
+5. The default that the key had when the run first used it, except for model names and the
+   `COMMAND_KEYS`. A raised `keep_last` or `keep_every` stays even if its key is removed.
+6. The default in `training/config/`.
+
+A value of `auto` is derived from `num_steps` when the run starts, and then stays. Rules 2 and 5
+apply only to a command that continues a run: starting over forgets everything. If the command
+resumes a checkpoint of another run, it uses what that run remembers.
+
+Afterward, `preflight.prepare_config` applies the DeepSpeed JSON, the device and the base model.
+A recipe with a time budget adds its plan as overrides that are not remembered.
+
+| File in the run folder | Contents | Used for |
+|---|---|---|
+| `settings.json` | The values of rules 2 and 5 and `auto` | Continuing the run (`RunSettings`) |
+| `effective_config.yaml` | The latest full config | Repeating the run (`config_record`) |
+| `config_history.json` | What trained each step | Reporting changes (`config_record`) |
+
+`load_run` takes values from the last two only for `keep_last` and `keep_every` in rule 5, and for
+an older run that has no `settings.json` (`upgrades`).
 """
 
 from __future__ import annotations
@@ -36,8 +60,8 @@ from demo_t2v.training.config.upgrades import list_derived_keys, upgrade_config_
 from demo_t2v.training.config_record import (
     COMMAND_KEYS,
     is_current_record,
-    prepare_recorded_config,
     read_recorded_config,
+    unset_written_defaults,
 )
 from demo_t2v.training.provenance import MODEL_KEYS
 from demo_t2v.training.upgrades import upgrade_settings
@@ -164,91 +188,58 @@ def load_run(
         run = RunFolder(TypeAdapter(ExpandedPath).validate_python(given.tree.get("log_dir")))
     except ValidationError:
         return RunRequest(given.validate())  # names the problem
-    plain = source.merge([item for item in overrides if _get_key(item) in COMMAND_KEYS], given)
-    keys = source.list_overridden_keys(overrides, given)
+    command = _Command.build(source, overrides, given, run)
 
-    # 1. Keep the earlier overrides that neither this command nor an edit has replaced
-    is_record = is_current_record(file, run)
-
-    def hash_value(key: str) -> str:  # the record has the overrides, but nobody has edited it
-        return "" if is_record else source.hash_value(key, plain)
-
+    # Find the run that the command continues, and read what that run remembers.
     if resume != "auto" and _was_started_before_requeue(run):
         resume = "auto"
-    origin = _find_origin(run, resume, is_stage=stage_overrides is not None)
-    stored = RunSettings() if origin is None else RunSettings.read(origin)
-    if stored is None:
-        assert origin is not None
-        values, defaults = upgrade_settings(
-            origin, file, given, is_stage=stage_overrides is not None
-        )
-        stored = RunSettings({key: Override(value, "") for key, value in values.items()}, defaults)
-    kept = {
-        key: replace(item, config_hash=hash_value(key) or item.config_hash)
-        for key, item in stored.overrides.items()
-        if "" in (item.config_hash, hash_value(key)) or item.config_hash == hash_value(key)
-        if item.written_as not in keys and not any(_is_within(key, other) for other in keys)
-    }
+    is_stage = stage_overrides is not None
+    origin = _find_origin(run, resume, is_stage)
+    stored = _read_settings(origin, file, given, is_stage)
+    trained = origin if origin and (origin.list_checkpoints() or origin.final.exists()) else None
 
-    # 2. Load the config with these overrides and the run's defaults
-    unit = source.get_step_unit(overrides)
-    texts = {
-        key: format_override(key, _move_paths(item.value, _RUN, run.path.as_posix()), unit)
+    # Rules 1 to 4: merge this command's overrides, the earlier ones and the file.
+    kept = command.select_valid_overrides(stored.overrides)
+    step_unit = source.get_step_unit(overrides)
+    earlier = {
+        key: format_override(key, _move_paths(item.value, _RUN, run.path.as_posix()), step_unit)
         for key, item in kept.items()
     }
-    try:
-        merged = source.merge([*texts.values(), *overrides]) if texts else given
-        config = merged.validate()
-    except ConfigError as error:
-        if not texts:
-            raise
-        earlier = join_command([*texts.values()])
-        raise ConfigError(
-            f"{str(error).rstrip('.')}. {run.path} also uses the overrides of earlier commands: "
-            f"{earlier}"
-        ) from None
-    has_trained = origin is not None and (origin.list_checkpoints() or origin.final.exists())
-    defaults = dict(stored.defaults) if has_trained else {}
-    pinned = stored.derived if has_trained else {}
-    if has_trained:
+    merged, config = command.load_config([*earlier.values()])
+
+    # Rules 5 and 6: fill in `auto` and the defaults, which are fixed once the run has trained.
+    if trained:
         numbers = {key: n for key, n in stored.derived_numbers.items() if content.get(key) == n}
+        pinned, defaults = stored.derived, dict(stored.defaults)
+        recorded = read_recorded_config(trained)
     else:
         numbers = {key: content[key] for key in list_derived_keys(file, content)}
+        pinned, defaults, recorded = {}, {}, {}
     derived = _derive_values(config.num_steps, merged, numbers, pinned)
     config = config.model_copy(update=derived)
-    recorded = read_recorded_config(origin) if origin and has_trained else {}
     _protect_kept_checkpoints(config, defaults, recorded)
     config = _apply_defaults(config, defaults)
 
-    # 3. Add this command's overrides
-    dumped = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
-    redacted = {key: redact(value) for key, value in dumped.items()}  # secrets are never stored
-    for key, written_as in keys.items():
-        value = _look_up(dumped, key)
-        if value != _MISSING and key not in COMMAND_KEYS and value == _look_up(redacted, key):
-            value = _move_paths(value, run.path.as_posix(), _RUN)
-            kept[key] = Override(value, hash_value(key), written_as)
-    prepare_recorded_config(config, file, merged.explicit_keys)
-    changed = {
-        key: text
-        for key, text in texts.items()
-        if _normalize(_look_up(plain.tree, key)) != _normalize(_look_up(merged.tree, key))
-    }
-    steps = _normalize(_look_up(plain.tree, "num_steps")) if "num_steps" in changed else 0
-    job = stored.job if resume == "auto" and has_trained else SlurmJob.read_environment()
+    # Collect what the run remembers for its next command.
     settings = replace(
-        stored, overrides=kept, defaults=defaults, derived=derived, derived_numbers=numbers, job=job
+        stored,
+        overrides=kept | command.collect_new_overrides(config),
+        defaults=defaults,
+        derived=derived,
+        derived_numbers=numbers,
+        job=stored.job if trained and resume == "auto" else SlurmJob.read_environment(),
     )
+    remembered = {key: text for key, text in earlier.items() if command.differs(key, merged)}
     return RunRequest(
-        config,
-        settings,
-        [*texts.values()],
-        changed,
-        is_official_config(source.content),
-        unit,
-        int(steps) if isinstance(steps, float) else 0,
-        [*keys],
-        resume,
+        config=unset_written_defaults(config, file, merged.explicit_keys),
+        settings=settings,
+        earlier_overrides=[*earlier.values()],
+        remembered=remembered,
+        is_official=is_official_config(content),
+        step_unit=step_unit,
+        config_steps=command.get_file_steps() if "num_steps" in remembered else 0,
+        typed_keys=[*command.keys],
+        resume=resume,
     )
 
 
@@ -269,6 +260,18 @@ def _was_started_before_requeue(run: RunFolder) -> bool:
     except UserError:  # the job would have replaced an unusable file
         return False
     return first is not None and first.id == job.id and first.restart_count < job.restart_count
+
+
+def _read_settings(
+    origin: RunFolder | None, file: Path, given: MergedConfig, is_stage: bool
+) -> RunSettings:
+    """Return what the continued run remembers, which is nothing if the command starts a new run."""
+    if origin is None:
+        return RunSettings()
+    if stored := RunSettings.read(origin):
+        return stored
+    values, defaults = upgrade_settings(origin, file, given, is_stage)
+    return RunSettings({key: Override(value, "") for key, value in values.items()}, defaults)
 
 
 def _derive_values(
@@ -304,7 +307,8 @@ def _apply_defaults(config: Config, defaults: dict[str, Any]) -> Config:
             return [pin(item, path) for item in section]
         if not isinstance(section, BaseModel):
             return section
-        path += f"{section.type}." if hasattr(section, "type") else ""
+        if hasattr(section, "type"):
+            path += f"{section.type}."
         tree, dumped = {}, section.model_dump(mode="json")
         for name, info in type(section).model_fields.items():
             if name in section.model_fields_set:
@@ -365,6 +369,83 @@ class _ConfigSource:
 
     def _get_written_values(self) -> dict[str, Any]:
         return expand_dotted_keys(canonicalize_keys(self.content, AnyTrainConfig)[0])
+
+
+@dataclass(frozen=True)
+class _Command:
+    """The config file and the overrides of one command, before the run's settings are added."""
+
+    source: _ConfigSource
+    overrides: Sequence[str]
+    run: RunFolder
+    given: MergedConfig
+    """The file with all of the command's overrides."""
+    plain: MergedConfig
+    """The file with only the overrides of `COMMAND_KEYS`."""
+    keys: Mapping[str, str]
+    """The result of `_ConfigSource.list_overridden_keys`."""
+    is_record: bool
+    """True if the file is the run's unedited config record, which already has the overrides."""
+
+    @classmethod
+    def build(
+        cls, source: _ConfigSource, overrides: Sequence[str], given: MergedConfig, run: RunFolder
+    ) -> _Command:
+        """Find out what the file says by itself, and which keys the command sets."""
+        plain = source.merge([item for item in overrides if _get_key(item) in COMMAND_KEYS], given)
+        keys = source.list_overridden_keys(overrides, given)
+        return cls(source, overrides, run, given, plain, keys, is_current_record(source.file, run))
+
+    def select_valid_overrides(self, stored: Mapping[str, Override]) -> dict[str, Override]:
+        """Return the earlier overrides that neither this command nor an edit has replaced."""
+        kept = {}
+        for key, item in stored.items():
+            current = self._hash_file_value(key)
+            is_edited = bool(current and item.config_hash) and current != item.config_hash
+            is_set = item.written_as in self.keys or any(_is_within(key, k) for k in self.keys)
+            if not is_edited and not is_set:
+                kept[key] = replace(item, config_hash=current or item.config_hash)
+        return kept
+
+    def load_config(self, earlier: Sequence[str]) -> tuple[MergedConfig, AnyTrainConfig]:
+        """Add the `earlier` overrides, and return the values before and after validation."""
+        if not earlier:
+            return self.given, self.given.validate()
+        try:
+            merged = self.source.merge([*earlier, *self.overrides])
+            return merged, merged.validate()
+        except ConfigError as error:
+            raise ConfigError(
+                f"{str(error).rstrip('.')}. {self.run.path} also uses the overrides of earlier "
+                f"commands: {join_command(earlier)}"
+            ) from None
+
+    def collect_new_overrides(self, config: AnyTrainConfig) -> dict[str, Override]:
+        """Return the overrides of this command that the run remembers, with validated values."""
+        dumped = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
+        redacted = {key: redact(value) for key, value in dumped.items()}
+        overrides = {}
+        for key, written_as in self.keys.items():
+            value = _look_up(dumped, key)
+            has_secret = value != _look_up(redacted, key)
+            if value != _MISSING and key not in COMMAND_KEYS and not has_secret:
+                value = _move_paths(value, self.run.path.as_posix(), _RUN)
+                overrides[key] = Override(value, self._hash_file_value(key), written_as)
+        return overrides
+
+    def differs(self, key: str, merged: MergedConfig) -> bool:
+        """Return True if a key has another value in `merged` than in the file."""
+        in_file = _normalize(_look_up(self.plain.tree, key))
+        return bool(in_file != _normalize(_look_up(merged.tree, key)))
+
+    def get_file_steps(self) -> int:
+        """Return the file's `num_steps`, or 0 if it has none."""
+        steps = _normalize(_look_up(self.plain.tree, "num_steps"))
+        return int(steps) if isinstance(steps, float) else 0
+
+    def _hash_file_value(self, key: str) -> str:
+        """Hash the file's value for a key, or return "" if the file cannot show an edit."""
+        return "" if self.is_record else self.source.hash_value(key, self.plain)
 
 
 def _get_key(override: str) -> str:
