@@ -59,7 +59,9 @@ def correct_typo(word: str, role: Role) -> LexiconEntry | None:
 def _build_typo_index() -> Mapping[tuple[Role, str, str], list[str]]:
     words: dict[tuple[Role, str, str], list[str]] = {}
     for (word, *rest), meanings in _load_phrase_table().items():
-        for role in () if rest else meanings:
+        if rest:  # only single words are corrected
+            continue
+        for role in meanings:
             words.setdefault((role, word[0], word[-1]), []).append(word)
     return words
 

@@ -282,7 +282,9 @@ class TimelineReader:
         start = self.parse_frame(first, is_time, time)
         if last is None:
             return start, None
-        end = self.parse_frame(last, is_time, time) + (not is_time)
+        end = self.parse_frame(last, is_time, time)
+        if not is_time:  # a range of frames includes its last frame
+            end += 1
         if end <= start:
             raise MotionPromptError(
                 f"Invalid timeline: {quote_value(time):.60} ends before it begins. {_EXAMPLE}"

@@ -164,7 +164,7 @@ class Vocabulary:
 
         def similarity(text: str) -> float:
             words = self._known_texts.get(text) or set(tokenize(text))
-            return sum((1 + 9 * (word in characters)) / counts[word] for word in wanted & words)
+            return sum((10 if word in characters else 1) / counts[word] for word in wanted & words)
 
         parts = [max(wordings, key=similarity) for wordings in self.parts]
         composed = [" ".join(filter(None, parts))] if parts else []

@@ -91,10 +91,10 @@ def expand_path(value: Any) -> Any:
     slashes = text.replace("\\", "/")
     if not os.path.exists(text) and os.path.exists(slashes):  # noqa: PTH110 (never raises)
         text = slashes  # a Windows-style path
-    exists = os.path.exists(text)  # noqa: PTH110 (a real name may contain `$`)
-    for name in [] if exists else _VARIABLE.findall(text):
-        if name.strip("{}") not in os.environ:
-            raise PydanticCustomError("path", f"The environment variable ${name} is not set")
+    if not os.path.exists(text):  # noqa: PTH110 (a real name may contain `$`)
+        for name in _VARIABLE.findall(text):
+            if name.strip("{}") not in os.environ:
+                raise PydanticCustomError("path", f"The environment variable ${name} is not set")
     # Return a string rather than a `Path`: the value may be a URL or a comma-separated list.
     return ",".join(map(os.path.expanduser, os.path.expandvars(text).split(",")))
 

@@ -66,7 +66,8 @@ def get_public_name(name: str) -> str:
     path = PureWindowsPath(name)  # splits at both kinds of slash
     if not (path.anchor or name.startswith("~") or ".." in path.parts):
         return name
-    parts = [part for part in path.parts[bool(path.anchor) :] if part != ".."]
+    below_anchor = path.parts[1:] if path.anchor else path.parts
+    parts = [part for part in below_anchor if part != ".."]
     start = len(parts) - 1
     while start > 2 and _GENERIC_NAME.fullmatch(parts[start]):  # never reach a home folder's name
         start -= 1

@@ -124,7 +124,9 @@ def retry_while_in_use(operation: Callable[[], T]) -> T:
     Virus scanners and indexers open new files briefly, and a file that is being deleted cannot be
     opened or created again until its last reader has closed it.
     """
-    for delay in _RETRY_DELAYS if LOCKS_OPEN_FILES else ():
+    if not LOCKS_OPEN_FILES:
+        return operation()
+    for delay in _RETRY_DELAYS:
         with suppress(PermissionError):
             return operation()
         time.sleep(delay)

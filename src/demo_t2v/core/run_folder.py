@@ -1,20 +1,23 @@
 """The layout of a training run's folder, and the moves that keep its earlier work.
 
-final/                      the exported model or LoRA
-final-previous-N/           a model that `final/` held before the run was extended
-previous-N/                 the run as it was before it started over or was rewound
-metrics.jsonl               the log records
-samples/                    the previews
-settings.json               the overrides and defaults that the run remembers
-effective_config.yaml       the latest config
-config_history.json         the settings and data that trained each step
-checkpoints/00000400/
-weights.safetensors     trainable weights by parameter name
-optimizer.safetensors   optimizer state as <parameter>.<key> (DeepSpeed: `deepspeed/`)
-average.safetensors     EMA weights
-pytorch_lora_weights.safetensors    the LoRA in export format, if one is being trained
-data-0.json             position of rank 0 in its data stream, for streamed datasets
-state.json              see `CheckpointState`
+The folder contains:
+
+    final/                      the exported model or LoRA
+    final-previous-N/           a model that `final/` held before the run was extended
+    previous-N/                 the run as it was before it started over or was rewound
+    metrics.jsonl               the log records
+    samples/                    the previews
+    settings.json               the overrides and defaults that the run remembers
+    effective_config.yaml       the latest config
+    config_history.json         the settings and data that trained each step
+    checkpoints/
+        00000400/
+            weights.safetensors     trainable weights by parameter name
+            optimizer.safetensors   optimizer state as <parameter>.<key> (DeepSpeed: `deepspeed/`)
+            average.safetensors     EMA weights
+            pytorch_lora_weights.safetensors    the LoRA in export format, if one is being trained
+            data-0.json             position of rank 0 in its data stream, for streamed datasets
+            state.json              see `CheckpointState`
 """
 
 from __future__ import annotations
@@ -167,7 +170,9 @@ class RunFolder:
                 kept.checkpoints.symlink_to(target.absolute(), target_is_directory=True)
         for folder in reversed(later):
             rename_output(folder, target / folder.name)
-        outputs = [self.final] * with_model + [self.metrics, self.samples] * (step == 0)
+        outputs = [self.final] if with_model else []
+        if step == 0:
+            outputs += [self.metrics, self.samples]
         for output in filter(path_exists, outputs):
             rename_output(output, kept.path / output.name)
         return kept.path

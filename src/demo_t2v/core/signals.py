@@ -162,7 +162,8 @@ def _enforce_stop(request: StopRequest, signals: socket.socket, timeout: float) 
             received = signals.recv(1)
         except TimeoutError:
             tick += 1
-            overdue_ticks += not request.is_deferred
+            if not request.is_deferred:
+                overdue_ticks += 1
             continue
         if not received:
             signals.close()

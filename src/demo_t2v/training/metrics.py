@@ -23,8 +23,10 @@ def append_record(file: Path, record: dict[str, float]) -> None:
 
 def read_records(file: Path) -> list[dict[str, float]]:
     """Read all intact records, skipping lines that a full disk or a crash left incomplete."""
+    if not file.exists():
+        return []
     records = []
-    for line in file.read_bytes().splitlines() if file.exists() else ():
+    for line in file.read_bytes().splitlines():
         with suppress(ValueError):
             record = json.loads(line.decode())
             if isinstance(record, dict) and isinstance(record.get("step"), int | float):

@@ -27,8 +27,8 @@ def resolve_motion_clips(
         clips += found or [path]
         names = [clip.relative_to(path).as_posix() for clip in found]
         if names:
-            count = f"{len(names):,} clip{'s' * (len(names) > 1)}"
-            inform(f"Using {count} in {path}: {format_examples(names)}")
+            noun = "clips" if len(names) > 1 else "clip"
+            inform(f"Using {len(names):,} {noun} in {path}: {format_examples(names)}")
         contents |= _read_content_captions(path, names) if names and content is None else {""}
     if content is None and len(contents) == 1 and (shared := contents.pop()):
         inform(f"Using {quote_value(shared)} from the `content` column as --content.")

@@ -194,6 +194,7 @@ def _list_neutral_keys(
             keys.append("batch_size")
     if isinstance(config, DenoiserTrainConfig):
         is_used = config.distillation is not None or any(config.compute_dropout_fractions())
-        keys += [] if is_used else ["negative_prompt"]
+        if not is_used:
+            keys.append("negative_prompt")
         keys += [f"model.{key}" for key in DEFAULT_SIZE_KEYS]
     return keys

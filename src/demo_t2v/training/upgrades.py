@@ -63,8 +63,11 @@ def upgrade_settings(
     current = config.model_dump(mode="json", by_alias=True)
     if record := find_record(run):
         recorded = read_recorded_config(run)
-        skipped = {*COMMAND_KEYS, *_BUDGET_KEYS * (is_stage and _has_plan(run))}
-        skipped.update(_DEEPSPEED_KEYS if recorded.get("deepspeed_config") else ())
+        skipped = set(COMMAND_KEYS)
+        if is_stage and _has_plan(run):
+            skipped.update(_BUDGET_KEYS)
+        if recorded.get("deepspeed_config"):
+            skipped.update(_DEEPSPEED_KEYS)
         if (current["mixed_precision"], recorded.get("mixed_precision")) == ("fp16", "no"):
             skipped.add("mixed_precision")  # a CPU trains in float32
         # An unset `resolution` was recorded with the size of the base model.

@@ -42,7 +42,8 @@ def compute_validation_loss(engine: Engine) -> dict[str, float]:
             number = first + engine.rank
             torch.manual_seed(number)  # the distillation loss samples random conditions
             loss, _ = engine.compute_loss(task.held_out_batch(number % task.held_out))
-            total += loss * (number < task.held_out)
+            weight = 1 if number < task.held_out else 0  # any other pass repeats a batch
+            total += weight * loss
             advance(engine.world)
     engine.module.train()
     for module in engine.module.modules():

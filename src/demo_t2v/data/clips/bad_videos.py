@@ -81,7 +81,8 @@ class BadVideoTracker:
     def record_attempt(self, key: str) -> None:
         """Record an attempt to read a video, whether or not it succeeds."""
         self._draws += 1
-        self._visits += key != self._last_key
+        if key != self._last_key:
+            self._visits += 1
         self._last_key = key
         if key not in self._known:
             self.tried += 1
@@ -126,7 +127,9 @@ class BadVideoTracker:
         if not self.exceeds_limit():
             return
         total = max(self._total or 0, self.tried)
-        count = f"{'At least ' * (self.tried < total)}{self.num_failed:,} of {total:,} videos"
+        count = f"{self.num_failed:,} of {total:,} videos"
+        if self.tried < total:
+            count = f"At least {count}"
         remedy = (
             "To continue without them, append train_dataset.max_bad_share=1 to `demo-t2v train` "
             "(with several datasets, set the key in the config), or run "

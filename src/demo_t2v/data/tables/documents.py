@@ -61,7 +61,8 @@ def unwrap_rows(
     entries = ([*c.values()] if isinstance(c, dict) else c for c in first.values())
     lists = [entry for entry in entries if isinstance(entry, list)]
     if is_row or not lists:
-        yield from [first] if first else []
+        if first:
+            yield first
     elif len(lists) == 1:
         check_count(len(lists[0]))
         yield from convert_to_rows(lists[0], name)

@@ -58,5 +58,6 @@ def warn_about_spreadsheet_error(where: str, error: str) -> None:
 def report_comments(table: str, lines: Sequence[int]) -> None:
     """Report the comment lines that were skipped."""
     if lines:
-        count = f"{len(lines)} line{'s' * (len(lines) > 1)} (comments, headings or code fences)"
+        noun = "lines" if len(lines) > 1 else "line"
+        count = f"{len(lines)} {noun} (comments, headings or code fences)"
         inform(f"{table}: Skipped {count}, starting at line {lines[0]}.")

@@ -118,9 +118,8 @@ class ClipSamplingConfig:
         video that has enough of them.
         """
         if total < (1 if self.repeat_frames else self.frames):
-            raise VideoError(
-                f"The video has {total} frame{'s' * (total != 1)}, but a clip needs {self.frames}."
-            )
+            noun = "frame" if total == 1 else "frames"
+            raise VideoError(f"The video has {total} {noun}, but a clip needs {self.frames}.")
         step = self._compute_stride(total, rate)
         latest = int(total - 1 - (self.frames - 1) * step)
         if self.piece is not None and (pieces := self.count_segments(total, rate)) > 1:

@@ -33,7 +33,9 @@ def cast_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | No
     """
     layer_types = (nn.Linear, nn.Conv2d, nn.Conv3d)
     for module in (module for layer in layers for module in layer.modules()):
-        for weight in module.parameters(recurse=False) if isinstance(module, layer_types) else ():
+        if not isinstance(module, layer_types):
+            continue
+        for weight in module.parameters(recurse=False):
             if precision is not None and not weight.requires_grad:
                 weight.data = weight.data.to(precision)
 

@@ -116,14 +116,13 @@ def run_recipe(
             later = stages[number:]
             is_timed = budget is not None and not all(map(recipe.has_fixed_steps, later))
             steps = _count_equivalent_steps(recipe, later, stage)
-            for num_steps, record in (
-                () if is_finished else _train(recipe, stage, budget, processes)
-            ):
-                trained.add(stage.name)
-                left = record["seconds_left"] + steps * record["seconds_per_step"]
-                if budget and is_timed:
-                    left = max(record["seconds_left"], budget.get_remaining_seconds())
-                yield RecipeProgress(stage, number, False, record, num_steps, left)
+            if not is_finished:
+                for num_steps, record in _train(recipe, stage, budget, processes):
+                    trained.add(stage.name)
+                    left = record["seconds_left"] + steps * record["seconds_per_step"]
+                    if budget and is_timed:
+                        left = max(record["seconds_left"], budget.get_remaining_seconds())
+                    yield RecipeProgress(stage, number, False, record, num_steps, left)
             assemble_models(recipe, stage)
 
 
@@ -167,7 +166,9 @@ def _remember_settings(
     try:
         yield
     except UserError:
-        for run, settings in () if trained else earlier.items():
+        if trained:
+            raise
+        for run, settings in earlier.items():
             if settings:
                 settings.write(run)
             else:
@@ -222,10 +223,13 @@ def _train(
         if is_measuring and hasattr(config, "preview_prompts"):
             config = config.model_copy(update=_NO_PREVIEWS)
         plan = None
+        planned_keys = set(recipe.list_prepared_keys(stage))
+        if budget:
+            planned_keys.update(PLANNED_KEYS)
         records = train_stage(
             replace(request, config=config),
             listener=budget,
-            planned_keys={*(PLANNED_KEYS if budget else ()), *recipe.list_prepared_keys(stage)},
+            planned_keys=planned_keys,
             shared_keys=recipe.list_shared_keys(stage),
         )
         try:

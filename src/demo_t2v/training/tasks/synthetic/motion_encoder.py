@@ -58,7 +58,9 @@ class MotionEncoderTask(SimpleTask):
         # Only the penultimate layer's output is used.
         encoder.encoder.layers[-1].requires_grad_(False)
         self.condition = TextConditioner(tokenizer, encoder, None)
-        num_images = config.num_frames + self.dataset.has_detailed_scenes
+        num_images = config.num_frames
+        if self.dataset.has_detailed_scenes:
+            num_images += 1
         pixels = 3 * num_images * config.resolution**2
         head = nn.Sequential(nn.Linear(encoder.config.hidden_size, HEAD_HIDDEN_SIZE), nn.SiLU())
         head.append(nn.Linear(HEAD_HIDDEN_SIZE, pixels))
