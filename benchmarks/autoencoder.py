@@ -34,11 +34,11 @@ from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.score import SourceScores, compute_accuracies
 from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoSource
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.sprites.sampling import sample_static_clip
 from demo_t2v.synthetic.toys.sampling import sample_toy_clip
-from demo_t2v.weights.model_folder import BUILT_IN
 
 FRAMES = 256
 CONTRAST = 0.08 * 255

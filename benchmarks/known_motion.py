@@ -21,9 +21,9 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from demo_t2v.evaluation.videos import VideoSource, list_videos
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.visualization.normalized_flow import estimate_flow
-from demo_t2v.weights.model_folder import BUILT_IN
 
 ESTIMATORS = {"Training": lucas_kanade, "Evaluation": estimate_flow}
 

@@ -161,7 +161,7 @@ def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
     # These imports take seconds, so they run after the signal handlers are installed.
     from demo_t2v.inference.prompt_files import read_prompts
-    from demo_t2v.weights.fingerprint import log_only_conversions
+    from demo_t2v.loaders.fingerprint import log_only_conversions
     from demo_t2v.weights.resolve import resolve_for_config
 
     others, overrides, resume = extract_overrides(args)

@@ -27,7 +27,7 @@ from version_checks import (
 )
 
 TESTS = (
-    *("backbones", "weights/test_lora.py", "inference/test_jobs.py"),
+    *("backbones", "loaders/test_lora.py", "inference/test_jobs.py"),
     *("data_io/test_images.py", "data_io/test_video.py::test_hdr_is_converted_to_sdr"),
     "data_io/test_video.py::test_colors_survive_rounds_of_reading_and_writing",
     "data_io/test_shard_cuts.py",

@@ -23,9 +23,10 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.file_names import format_relative_path
+from demo_t2v.core.run_folder import LORA_WEIGHTS
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.model_properties import ModelProperties
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
-from demo_t2v.weights.model_properties import ModelProperties
 
 WIDTH, HEIGHT, MARGIN = 320, 180, 30
 
@@ -75,7 +76,7 @@ def ship(source: Path, vae: Path, name: str) -> None:
 def ship_adapter(source: Path, folder: Path) -> None:
     """Copy a LoRA-based model in half precision and point it at the built-in `sprites`."""
     shutil.copytree(source, folder, dirs_exist_ok=True)
-    file = folder / "unet" / WEIGHT_NAME
+    file = folder / "unet" / LORA_WEIGHTS
     with safe_open(file, framework="pt") as stored:
         metadata = stored.metadata()
     save_file({name: each.half() for name, each in load_file(file).items()}, file, metadata)

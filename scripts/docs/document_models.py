@@ -49,7 +49,7 @@ from demo_t2v.evaluation.synthetic.score import (
     read_report,
     save_report,
 )
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.loaders.built_in import BUILT_IN
 
 SCORES = {
     "sprites": "score.json",

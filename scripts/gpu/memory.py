@@ -32,11 +32,11 @@ from demo_t2v.config.field_types import parse_size
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders import pipeline_folder
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.distributed import model_weights
 from demo_t2v.training.lora_config import GPU_SETTINGS
 from demo_t2v.training.tasks import denoiser
-from demo_t2v.weights import pipeline_folder
 from demo_t2v.weights.memory import (
     RESERVE,
     MemoryPlan,

@@ -36,8 +36,8 @@ from transformers import (
 )
 
 from demo_t2v.backbones.specs import get_spec_for_pipeline
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.weights.convert.architecture import build_official_pipeline
-from demo_t2v.weights.model_folder import BUILT_IN
 
 _T5: Final = {"d_model": 4096, "d_ff": 10240, "d_kv": 64, "num_heads": 64, "num_layers": 24}
 _BYTES: Final = {"F16": 2, "BF16": 2, "F32": 4}

@@ -28,7 +28,7 @@ from transformers import CLIPTokenizer
 
 from demo_t2v.backbones.guided_transformer import use_per_frame_text_attention
 from demo_t2v.backbones.ltx2 import LTX2MotionPipeline
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.loaders.built_in import BUILT_IN
 
 TIMELINE: Final = "0: it sleeps; 41: it walks; 81: it barks"
 LTX_2_3: Final = {

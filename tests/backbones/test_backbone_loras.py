@@ -16,9 +16,9 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import LoraOptions
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
-from demo_t2v.weights.lora import demo as demo_lora
-from demo_t2v.weights.lora.files import find_lora_file, is_lora, read_lora
-from demo_t2v.weights.lora.transformer import add_lora, match_transformer_lora
+from demo_t2v.loaders.lora import demo as demo_lora
+from demo_t2v.loaders.lora.files import find_lora_file, is_lora, read_lora
+from demo_t2v.loaders.lora.transformer import add_lora, match_transformer_lora
 from demo_t2v.weights.resolve import resolve_for_config
 from helpers import in_process
 from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer

@@ -544,7 +544,7 @@ def test_cli_downloads_a_hub_repository(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Large downloads are announced. The threshold is lowered to 10 kB here."""
-    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
+    monkeypatch.setattr("demo_t2v.loaders.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
     words = ("generate", CONTENT, "--motion-prompt", LEFT, *SMALL, "--model", "org/wan", "--json")
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
@@ -565,7 +565,7 @@ def test_cli_downloads_a_hub_repository(
 def test_memory_options_are_checked_before_the_download(
     hub: type[FolderHub], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, line: str
 ) -> None:
-    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
+    monkeypatch.setattr("demo_t2v.loaders.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", option)
     assert_one_line(in_process.run(tmp_path, *words), 2, line)
     assert hub.sent
@@ -594,7 +594,7 @@ def test_resumed_download_needs_space_only_for_missing_files(
 
 @pytest.mark.usefixtures("hub")
 def test_weights_that_can_stay_memory_mapped_are_downloaded(tmp_path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 0)
+    monkeypatch.setattr("demo_t2v.loaders.hub_download._LARGE_DOWNLOAD_BYTES", 0)
     monkeypatch.setattr("demo_t2v.weights.memory.get_ram_and_swap", lambda: 999)
     words = ("generate", CONTENT, *SMALL, "--model", "org/wan", "--dtype", "float32")
     done = in_process.run(tmp_path, *words)

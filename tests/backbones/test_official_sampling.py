@@ -17,7 +17,7 @@ from demo_t2v import motion_pipelines
 from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.outputs import MANIFEST
-from demo_t2v.weights.model_folder import list_component_weight_files
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.backbone_runs import load_runner, run, save_wan

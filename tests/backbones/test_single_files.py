@@ -15,10 +15,10 @@ from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ConfigError, ModelError, UserError
+from demo_t2v.loaders.components import DTYPE
 from demo_t2v.models.float8 import Float8Linear
 from demo_t2v.weights import custom_weights
 from demo_t2v.weights.memory import collect_component_infos, get_weight_bytes, iter_plans
-from demo_t2v.weights.model_folder import DTYPE
 from demo_t2v.weights.resolve import resolve, resolve_for_config
 from demo_t2v.weights.single_file import inspect_single_file, load_single_file
 from helpers import in_process

@@ -9,8 +9,8 @@ from diffusers import WanPipeline
 from safetensors.torch import load, save_file
 
 from demo_t2v.core.errors import ModelError
+from demo_t2v.loaders.fingerprint import compute_fingerprint
 from demo_t2v.motion_pipelines import LTXMotionPipeline
-from demo_t2v.weights.fingerprint import compute_fingerprint
 from helpers.backbone_runs import load_runner
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at

@@ -9,8 +9,8 @@ import pytest
 from demo_t2v.cli import app
 from demo_t2v.cli.terminal import advise_on_device_errors, handle_cli_errors
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.synthetic.prompts.grammar import get_grammar
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import assert_one_line
 
@@ -56,7 +56,7 @@ def test_other_models_are_named_once(tmp_path, caplog, options):
     "command",
     [
         "generate dog --lora {}",
-        f"generate dog --model tiny --lora {{}}/{WEIGHT_NAME}",
+        f"generate dog --model tiny --lora {{}}/{LORA_WEIGHTS}",
         "generate dog --model {}",
         "info --model {}",
         "convert {} out",
@@ -68,7 +68,7 @@ def test_a_missing_final_folder_names_the_latest_checkpoint(tmp_path, run, comma
         checkpoint = tmp_path / run / "checkpoints" / step
         checkpoint.mkdir(parents=True)
         (checkpoint / "state.json").touch()
-        (checkpoint / WEIGHT_NAME).touch()
+        (checkpoint / LORA_WEIGHTS).touch()
     done = in_process.run(tmp_path, *command.format(f"{run}/final").split())
     assert_one_line(done, 2, str(Path(run, "checkpoints", "00000100")))
 

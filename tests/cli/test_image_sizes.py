@@ -115,7 +115,7 @@ def test_a_download_is_not_refused_if_the_video_fits(prepare, root, tmp_path, mo
     (plan,) = describe_plan(prepare("tall", height=256, max_memory="64GB"))
     enough = re.search(r"about (\S+)", plan)[1]
     options = {"model": "org/wan", "height": 256, "num_frames": 1, "max_memory": enough} | source
-    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 0)
+    monkeypatch.setattr("demo_t2v.loaders.hub_download._LARGE_DOWNLOAD_BYTES", 0)
     handler = type("Hub", (FolderHub,), {"folder": root / "wan", "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):
         for too_large in ({"width": 832}, {"max_memory": "100MB"}):

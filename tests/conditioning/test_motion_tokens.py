@@ -24,12 +24,12 @@ from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.motion_tokens import MAX_BYTES, MotionToken, encode_empty_prompt
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.motion_tokens import MotionTokenTask, learn_motion_token
 from demo_t2v.weights.memory import MemoryPlan
-from demo_t2v.weights.motion_tokens import MAX_BYTES, MotionToken, encode_empty_prompt
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered

@@ -28,11 +28,11 @@ from demo_t2v.core.errors import SpeedError
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import GeneratedVideo, Job, derive_video_seed
 from demo_t2v.inference.outputs import read_manifest
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.fingerprint import compute_fingerprint
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render_clip
-from demo_t2v.weights.fingerprint import compute_fingerprint
-from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.sensitive_model import save_sensitive_model

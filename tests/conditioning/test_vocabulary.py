@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from demo_t2v.conditioning.vocabulary import MAX_WORDS, Vocabulary, VocabularyError
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import build_vocabulary
-from demo_t2v.weights.model_folder import BUILT_IN
 from helpers import in_process
 
 SMALL = Vocabulary.from_captions(["a car falls", "a frog falls", "a frog rises"])

@@ -21,8 +21,8 @@ from demo_t2v.core.compiler import (
 )
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.lora.demo import add_lora
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.lora.demo import add_lora
 from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process

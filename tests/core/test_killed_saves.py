@@ -14,10 +14,10 @@ import pytest
 import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, remove_stale_temp_files
+from demo_t2v.loaders.fingerprint import get_cache_root, get_cached_folder
 from demo_t2v.training.export import export_model
 from demo_t2v.training.recipe import runner
 from demo_t2v.weights.convert.exporter import write_torch_file
-from demo_t2v.weights.fingerprint import get_cache_root, get_cached_folder
 from helpers.program import ENVIRONMENT, TIMEOUT
 from helpers.systems import needs_posix
 

@@ -14,11 +14,11 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.extractors.video_encoders import I3D
+from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.sources import find_file
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.files import read_torch_file
-from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.resolve import resolve
-from demo_t2v.weights.sources import find_file
 from helpers.tiny_i3d import write_tiny_i3d
 
 

@@ -8,7 +8,7 @@ from peft import import_utils
 
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.unused_packages import diagnose_broken_package
-from demo_t2v.weights.lora import demo as lora
+from demo_t2v.loaders.lora import demo as lora
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line, run
 

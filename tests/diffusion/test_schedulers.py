@@ -22,9 +22,9 @@ from demo_t2v.diffusion.schedulers import (
     set_timesteps,
 )
 from demo_t2v.inference.pipeline_calls import get_calls
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.importer import make_modelscope_scheduler
-from demo_t2v.weights.model_folder import BUILT_IN
 from helpers.pipelines import changed
 
 NEEDS = {"LMSDiscreteScheduler": "scipy", "DPMSolverSDEScheduler": "torchsde"}

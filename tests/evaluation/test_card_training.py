@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import yaml
 
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.data.video import write_video
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line
 
@@ -118,7 +118,7 @@ def test_card_omits_defaults_paths_and_captions(folder, flat_folder):
 def test_checkpoint_gets_the_settings_up_to_its_step(folder):
     for step, expected in ((1, [(1, 0.03)]), (3, TRAINED["run"])):
         output = f"run/checkpoints/{step:08d}"
-        if not (folder / output / WEIGHT_NAME).exists():  # a full model is converted first
+        if not (folder / output / LORA_WEIGHTS).exists():  # a full model is converted first
             refused = in_process.run(folder, "card", output)
             assert_one_line(refused, 2, "is a checkpoint")
             convert, card = re.findall("`demo-t2v ([^`]*)`", refused.stderr.replace("\\", "/"))
@@ -269,7 +269,7 @@ def test_official_config_gets_the_values_of_its_deepspeed_config(tmp_path, flat_
 
 
 def test_caption_is_the_example_only_if_passed_or_shown(folder, flat_folder):
-    is_lora = (folder / "run/final" / WEIGHT_NAME).exists()
+    is_lora = (folder / "run/final" / LORA_WEIGHTS).exists()
     model = f"{flat_folder.as_posix()} --lora run/final" if is_lora else "run/final"
     succeed(folder, f"generate '{CAPTION}' --model {model} --steps 1 --out videos")
     card = write_card(folder, "run/final --samples videos")

@@ -13,10 +13,10 @@ from huggingface_hub import ModelCard
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.data.video import read_video
+from demo_t2v.loaders.base_model import RECORD_KEY
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
-from demo_t2v.weights.base_model import RECORD_KEY
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import assert_one_line
 
@@ -48,17 +48,17 @@ def write_card(lora: Path, *words: object) -> ModelCard:
 
 def copy_lora(run: Path, file: Path, **changes: Any) -> Path:
     """Copy the run's LoRA with a changed record, or without a record."""
-    with safe_open(run / "final" / WEIGHT_NAME, "pt") as stored:
+    with safe_open(run / "final" / LORA_WEIGHTS, "pt") as stored:
         metadata = stored.metadata()
     record = json.loads(metadata.pop(RECORD_KEY))
     metadata |= {RECORD_KEY: json.dumps(record | changes)} if changes else {}
-    save_file(load_file(run / "final" / WEIGHT_NAME), file, metadata)
+    save_file(load_file(run / "final" / LORA_WEIGHTS), file, metadata)
     return file
 
 
 @pytest.mark.parametrize("option", ["--model", "--lora"])
 @pytest.mark.parametrize(
-    ("path", "step"), [("final", 2), (f"final/{WEIGHT_NAME}", 2), ("checkpoints/00000001", 1)]
+    ("path", "step"), [("final", 2), (f"final/{LORA_WEIGHTS}", 2), ("checkpoints/00000001", 1)]
 )
 def test_info_shows_the_record(
     run: Path, flat_folder: Path, option: str, path: str, step: int
@@ -111,7 +111,7 @@ def test_card_links_a_base_on_the_hub(run: Path, tmp_path: Path) -> None:
 
 
 def test_recorded_name_stays_text(run: Path, tmp_path: Path) -> None:
-    text = write_card(copy_lora(run, tmp_path / WEIGHT_NAME, base="<b>$(x)\n```")).text
+    text = write_card(copy_lora(run, tmp_path / LORA_WEIGHTS, base="<b>$(x)\n```")).text
     assert "<b>" not in text
     assert "--model BASE --lora FOLDER" in text
 
@@ -132,7 +132,7 @@ def test_lora_without_a_record_is_accepted(run: Path, tmp_path: Path, kind: str)
 
 
 def test_corrupt_lora_is_refused(run: Path, tmp_path: Path) -> None:
-    (tmp_path / WEIGHT_NAME).write_bytes((run / "final" / WEIGHT_NAME).read_bytes()[:-9])
+    (tmp_path / LORA_WEIGHTS).write_bytes((run / "final" / LORA_WEIGHTS).read_bytes()[:-9])
     for command in (("info", "--model"), ("info", "--lora"), ("card",)):
-        assert_one_line(in_process.run(tmp_path, *command, tmp_path), 2, WEIGHT_NAME)
+        assert_one_line(in_process.run(tmp_path, *command, tmp_path), 2, LORA_WEIGHTS)
     assert not (tmp_path / "README.md").exists()

@@ -20,9 +20,10 @@ from demo_t2v.evaluation.synthetic.score import (
     read_report,
     save_report,
 )
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.components import DTYPE
+from demo_t2v.loaders.fingerprint import compute_fingerprint
 from demo_t2v.visualization.grids import CAPTION_WIDTH, FRAME_HEIGHT, GAP
-from demo_t2v.weights.fingerprint import compute_fingerprint
-from demo_t2v.weights.model_folder import BUILT_IN, DTYPE
 from helpers import in_process
 from helpers.program import assert_one_line, slashes
 from helpers.tiny_pipeline import make_tiny_pipeline

@@ -16,8 +16,8 @@ from demo_t2v.evaluation.charts import CHART_COLORS, GROUP_WIDTH, draw_bar_chart
 from demo_t2v.evaluation.sensitivity import compute_mean_pairwise_distances, measure_sensitivity
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_lists
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS, SPEEDS
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
 from helpers.in_process import run
 from helpers.systems import link_or_copy
 

@@ -37,9 +37,9 @@ from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.synthetic.sprites.renderer import OBJECTS, SHEET, render_clip, sample_trajectory
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
-from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 from helpers.in_process import run
 from helpers.processes import descendants, needs_proc, started

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.weights.offloading import enable_group_offload
+from demo_t2v.loaders.offloading import enable_group_offload
 from demo_t2v.weights.resolve import resolve_for_config
 from helpers.tiny_video_models import wan_components, wan_transformer
 

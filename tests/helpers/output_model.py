@@ -34,10 +34,10 @@ from demo_t2v.conditioning.blend import Blend
 from demo_t2v.data.video import writing
 from demo_t2v.inference import runner
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.loaders.base_model import build_base_model_metadata
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights import memory, model
-from demo_t2v.weights.base_model import build_base_model_metadata
-from demo_t2v.weights.model_folder import BUILT_IN
 from helpers import in_process
 
 STEPS = 10

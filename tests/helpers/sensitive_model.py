@@ -9,8 +9,8 @@ from peft import LoraConfig
 from torch import nn
 
 from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration
+from demo_t2v.loaders.motion_tokens import MotionToken, encode_empty_prompt
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 from helpers.pipelines import in_one_step
 from helpers.tiny_networks import FLAT
 from helpers.tiny_pipeline import make_tiny_pipeline

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from transformers import CLIPConfig, CLIPImageProcessorPil, CLIPModel, CLIPTokenizer
 
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.loaders.built_in import BUILT_IN
 from helpers.tiny_networks import shake
 
 SIDE, PATCH, WIDTH, LAYERS, HEADS, SHARED = 32, 8, 32, 2, 2, 16

@@ -19,7 +19,7 @@ from transformers import (
     UMT5EncoderModel,
 )
 
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.loaders.built_in import BUILT_IN
 
 
 def _text_components() -> dict[str, Any]:

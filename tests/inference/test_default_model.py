@@ -18,12 +18,12 @@ from demo_t2v.inference.synthetic.default_model import (
     select_default_model,
     substitute_prompt,
 )
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS
 from demo_t2v.synthetic.toys.captions import list_canonical_captions
 from demo_t2v.synthetic.toys.renderer import CHARACTERS
-from demo_t2v.weights.model_folder import BUILT_IN
 
 VOCABULARIES: dict[str, Any] = {
     name: Vocabulary.read(BUILT_IN[name]) for name in ("tiny", "sprites")

@@ -16,10 +16,10 @@ from demo_t2v.data.video import write_video
 from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.synthetic.default_model import choose_common_model, route_prompt
+from demo_t2v.loaders.base_model import find_built_in_base
+from demo_t2v.loaders.lora.demo import add_lora
+from demo_t2v.loaders.motion_tokens import MotionToken, encode_empty_prompt
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.base_model import find_built_in_base
-from demo_t2v.weights.lora.demo import add_lora
-from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 from helpers import in_process, program
 from helpers.systems import link_or_copy, needs_launcher, needs_package
 

@@ -3,8 +3,8 @@
 import pytest
 from transformers import CLIPTextModel
 
+from demo_t2v.loaders.components import load_component
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.model_folder import load_component
 
 
 @pytest.mark.parametrize("requested", [False, True])

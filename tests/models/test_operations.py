@@ -15,12 +15,12 @@ from diffusers.models.resnet import ResnetBlock2D
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from demo_t2v.loaders.lora.demo import add_lora
 from demo_t2v.models import device_layers
 from demo_t2v.models.attention import Attention, FeedForward
 from demo_t2v.models.device_layers import FEED_FORWARD_CHUNK_SIZE, Linear
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.lora.demo import add_lora
 from demo_t2v.weights.resolve import load_pipeline
 from helpers.pipelines import latents_of
 from helpers.sensitive_model import make_sensitive_pipeline

@@ -16,9 +16,9 @@ from torch import Tensor
 
 from demo_t2v.core.shell import split_command
 from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks.denoiser import DenoiserTask
-from demo_t2v.weights.fingerprint import get_cache_root
 from helpers import in_process
 from helpers.diffusers_folder import write_modelscope_folder
 from helpers.http_server import serve

@@ -19,8 +19,8 @@ import yaml
 from safetensors.torch import load_file
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.model_folder import BUILT_IN
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
 from helpers.systems import needs_bash, needs_signals
 from launch import check_launcher, split, with_free_port

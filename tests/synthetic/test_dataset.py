@@ -12,13 +12,13 @@ import pytest
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import UserError
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.synthetic import DATASET_NAMES
 from demo_t2v.synthetic.dataset import (
     extract_motion_phrase,
     find_model_dataset,
     get_dataset,
 )
-from demo_t2v.weights.model_folder import BUILT_IN
 
 
 @pytest.mark.parametrize("name", DATASET_NAMES)

@@ -4,11 +4,11 @@ import pytest
 
 from demo_t2v.conditioning.lexicon import ASSETS, look_up_phrase, read_yaml
 from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
 from demo_t2v.synthetic.sprites.renderer import OBJECTS
 from demo_t2v.synthetic.toys.renderer import CHARACTERS, GRID, SCENES
-from demo_t2v.weights.model_folder import BUILT_IN
 
 WORDS = read_yaml(ASSETS / "prompt_words.yaml")
 

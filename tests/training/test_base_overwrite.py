@@ -7,10 +7,10 @@ import pytest
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.run import train_stage
 from demo_t2v.training.trainer import train
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.short_runs import DISTILLED, RUNS, UNET, make_config
@@ -74,7 +74,7 @@ def test_run_that_would_replace_its_own_base_is_refused(name, key):
 def test_lora_run_leaves_its_base_intact():
     before = read_tree()
     list(train_stage(configure(LORA | {"tensorboard": None})))
-    assert (RUN / "final" / WEIGHT_NAME).is_file()
+    assert (RUN / "final" / LORA_WEIGHTS).is_file()
     assert before.items() <= read_tree().items()
 
     # As a teacher, this LoRA still needs its base model.

@@ -14,9 +14,9 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.run_folder import LORA_WEIGHTS
+from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.fingerprint import get_cache_root
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from demo_t2v.weights.resolve import load_pipeline, resolve
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
@@ -215,7 +215,7 @@ def test_distillation_starts_from_a_pretrained_lora() -> None:
     shared = (*DISTILL, "lora={target: network, rank: 2}", "num_steps=1")
     train_ok(*shared, "log_dir=first")
     train_ok(*shared, "log_dir=second", "lora.pretrained=first/final/unet", "lr=1e-12", "seed=1")
-    first, second = (load_file(f"{run}/final/unet/{WEIGHT_NAME}") for run in ("first", "second"))
+    first, second = (load_file(f"{run}/final/unet/{LORA_WEIGHTS}") for run in ("first", "second"))
     torch.testing.assert_close(second, first)
     torch.testing.assert_close(
         *(latents_of(load_pipeline(f"first/{name}", "cpu")) for name in ("final", "checkpoints"))

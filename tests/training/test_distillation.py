@@ -17,6 +17,7 @@ from diffusers import DDIMScheduler
 from safetensors.torch import load_file
 
 from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
     distillation_loss,
@@ -26,14 +27,14 @@ from demo_t2v.diffusion.distillation import (
 )
 from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.outputs import read_manifest
+from demo_t2v.loaders.base_model import read_base_model
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.lora.demo import merge_lora
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
-from demo_t2v.weights.base_model import read_base_model
-from demo_t2v.weights.lora.demo import merge_lora
-from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.weights.resolve import ModelError, load_pipeline, resolve
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
@@ -190,7 +191,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     own = (file for file in folder.rglob("*") if not file.is_relative_to(folder / "base"))
     assert read_base_model(folder / "unet").recorded
     assert {file.name for file in own if file.is_file()} == {
-        "model_index.json", "scheduler_config.json", WEIGHT_NAME,
+        "model_index.json", "scheduler_config.json", LORA_WEIGHTS,
     }  # fmt: skip
     model = resolve(str(folder))
     assert model.defaults.steps == 2
@@ -217,7 +218,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     importlib.import_module("ship_sprites").ship_adapter(folder, tmp_path / "shipped")
     shipped = json.loads((tmp_path / "shipped/model_index.json").read_text("utf-8"))
     assert (tmp_path / "shipped" / shipped["base_model"]).samefile(BUILT_IN["sprites"])
-    tensors = load_file(tmp_path / "shipped/unet" / WEIGHT_NAME)
+    tensors = load_file(tmp_path / "shipped/unet" / LORA_WEIGHTS)
     assert {tensor.dtype for tensor in tensors.values()} == {torch.float16}
     # Errors: a LoRA for another component, and a missing base.
     with pytest.raises(UserError, match="unexpected: unet"):

@@ -14,12 +14,12 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from demo_t2v.core.errors import ClipError
+from demo_t2v.loaders import fingerprint
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.training.data import features, frozen_encoder
 from demo_t2v.training.distributed.base import PRECISIONS, LossModule, TrainingStopped
 from demo_t2v.training.tasks import denoiser
 from demo_t2v.training.trainer import train
-from demo_t2v.weights import fingerprint
 from helpers.datasets import configure
 from helpers.program import ENVIRONMENT, ON_GPU, ROOT, TIMEOUT, build_python_path, run
 from helpers.reference_packages import needs_references

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from diffusers import DDPMScheduler
 
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.training.tasks.pretrained import get_sampling_defaults
-from demo_t2v.weights.model_folder import BUILT_IN
 from helpers.tiny_adapter import adapter_training
 
 

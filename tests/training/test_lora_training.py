@@ -10,16 +10,17 @@ import torch
 from safetensors.torch import load_file
 
 from demo_t2v.core.errors import ConfigError, UserError
-from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.trainer import train
-from demo_t2v.weights.base_model import (
+from demo_t2v.core.run_folder import LORA_WEIGHTS
+from demo_t2v.loaders.base_model import (
     CUSTOM,
     get_public_base_name,
     read_base_model,
     read_lora_record,
 )
-from demo_t2v.weights.lora.files import find_lora_file
-from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.trainer import train
 from helpers import in_process, stages
 from helpers.pipelines import changed, latents_of, load_saved
 from helpers.program import ENVIRONMENT, TIMEOUT, assert_one_line, free_port
@@ -57,12 +58,12 @@ def test_only_the_lora_is_trained_and_resumes_bit_exactly(base: Path, tmp_path: 
     }
     assert updated == {name for name in start if ".lora_" in name}
     assert {name.partition(".")[0] for name in updated} == {"unet", "motion_encoder"}
-    assert [file.name for file in (whole.log_dir / "final").iterdir()] == [WEIGHT_NAME]
+    assert [file.name for file in (whole.log_dir / "final").iterdir()] == [LORA_WEIGHTS]
     stored = load_file(whole.log_dir / "checkpoints/00000004/weights.safetensors")
     assert stored.keys() == updated
 
-    checkpoint = whole.log_dir / "checkpoints/00000004" / WEIGHT_NAME
-    assert checkpoint.read_bytes() == (whole.log_dir / "final" / WEIGHT_NAME).read_bytes()
+    checkpoint = whole.log_dir / "checkpoints/00000004" / LORA_WEIGHTS
+    assert checkpoint.read_bytes() == (whole.log_dir / "final" / LORA_WEIGHTS).read_bytes()
 
     stages.assert_resumes(adapter_stage(base, tmp_path, "parts"), whole)
 
@@ -77,7 +78,7 @@ def test_lora_records_its_training_without_local_paths(base: Path, tmp_path: Pat
     config = adapter_stage(base, tmp_path, "run")
     list(train(stages.prepared_task(config), config))
     for folder, step in (("checkpoints/00000002", 2), ("final", 4)):
-        file = config.log_dir / folder / WEIGHT_NAME
+        file = config.log_dir / folder / LORA_WEIGHTS
         record = read_lora_record(file)
         assert (record.base, record.step, record.frames) == (base.name, step, config.num_frames)
         assert (record.height, record.width) == (config.resolution, config.resolution)
@@ -110,7 +111,7 @@ def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> No
     list(train(stages.prepared_task(first), first))
     start = f"lora.pretrained={first.log_dir}/final"
     stages.prepared_task(adapter_stage(base, tmp_path, "second", start)).export(tmp_path)
-    ours, theirs = (load_file(at / WEIGHT_NAME) for at in (tmp_path, first.log_dir / "final"))
+    ours, theirs = (load_file(at / LORA_WEIGHTS) for at in (tmp_path, first.log_dir / "final"))
     assert ours.keys() == theirs.keys()
     assert all(torch.equal(ours[name], theirs[name]) for name in ours)
     for override, message in (
@@ -132,7 +133,7 @@ def test_lora_of_a_pruned_checkpoint_remains_readable(base: Path, tmp_path: Path
         there = [folder.name for folder in sorted(saved.iterdir())]
         assert there == [f"{number:08}" for number in (step - 1, step) if number]
         assert find_lora_file(saved / there[0]).is_file()
-    assert {file.name for file in (saved / there[0]).iterdir()} == {WEIGHT_NAME, ".pruned"}
+    assert {file.name for file in (saved / there[0]).iterdir()} == {LORA_WEIGHTS, ".pruned"}
 
 
 @pytest.mark.slow
@@ -140,7 +141,7 @@ def test_identical_lora_file_is_not_rewritten(base: Path, tmp_path: Path) -> Non
     """Older versions wrote metadata in random order, and manifests identify a LoRA by its hash."""
     config = adapter_stage(base, tmp_path, "again", "num_steps=1")
     stages.run(config)
-    file = config.log_dir / "final" / WEIGHT_NAME
+    file = config.log_dir / "final" / LORA_WEIGHTS
     size = int.from_bytes(file.read_bytes()[:8], "little")
     header = json.loads(file.read_bytes()[8 : 8 + size])
     header["__metadata__"] = dict(reversed(header["__metadata__"].items()))

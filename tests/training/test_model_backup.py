@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.training.run import train_stage
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers.run_files import read_files
 from helpers.short_runs import UNET, make_config
 from helpers.systems import needs_symlinks
@@ -140,4 +140,4 @@ def test_lora_without_checkpoints_is_kept(flat_folder):
         shutil.rmtree(RUN / "checkpoints")
         list(train_stage(make_config(keys, flat_folder, RUN), "none"))
     assert (RUN / "previous-1/final" / WEIGHTS).is_file()
-    assert (RUN / "previous-2/final" / WEIGHT_NAME).is_file()
+    assert (RUN / "previous-2/final" / LORA_WEIGHTS).is_file()

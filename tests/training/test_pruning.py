@@ -10,11 +10,11 @@ from unittest.mock import Mock
 import pytest
 
 from demo_t2v.config import load
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.training.checkpoint_validation import validate_checkpoint
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.pruning import select_kept_steps
 from demo_t2v.training.trainer import train
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers.program import ROOT
 from helpers.run_files import CHECKPOINT, on_rename
 from helpers.systems import needs_symlinks
@@ -48,7 +48,7 @@ class Run:
 
     def keep_only_lora(self, step):
         """Free disk space as a file manager does, which may leave a hidden file."""
-        for file in [file for file in self.get(step).iterdir() if file.name != WEIGHT_NAME]:
+        for file in [file for file in self.get(step).iterdir() if file.name != LORA_WEIGHTS]:
             file.unlink()
         (self.get(step) / ".DS_Store").touch()
 
@@ -63,7 +63,7 @@ def with_lora(monkeypatch):
     """Add a LoRA file to every checkpoint."""
 
     def write(folder):
-        (folder / WEIGHT_NAME).write_text(folder.name, encoding="utf-8")
+        (folder / LORA_WEIGHTS).write_text(folder.name, encoding="utf-8")
 
     on_rename(monkeypatch, CHECKPOINT, write)
 
@@ -112,7 +112,7 @@ def test_only_the_loras_that_the_run_pruned_are_deleted(run, monkeypatch, free):
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=free))
     run.train(12, keep_last=1)
     assert run.list_names() == ["10", "12", "4"]
-    assert (run.get(4) / WEIGHT_NAME).read_text("utf-8") == ".00000004.partial"
+    assert (run.get(4) / LORA_WEIGHTS).read_text("utf-8") == ".00000004.partial"
 
 
 @pytest.mark.parametrize("is_rollback", [False, True])
@@ -120,7 +120,7 @@ def test_only_the_loras_that_the_run_pruned_are_deleted(run, monkeypatch, free):
 def test_starting_over_keeps_only_the_users_loras(run, is_rollback):
     assert run.train(12, keep_last=2, keep_every=5) == [6, 10, 12]
     run.keep_only_lora(10)
-    assert (run.get(8) / WEIGHT_NAME).exists()
+    assert (run.get(8) / LORA_WEIGHTS).exists()
     run.train(8, resume=run.get(6) if is_rollback else "none", save_ckp_interval=8)
     assert run.list_names() == ["6"] * is_rollback + ["8"]
     assert run.list_names("previous-1") == ["10", "12"] + ["6"] * (not is_rollback)
@@ -175,7 +175,7 @@ def test_a_lora_stays_with_the_users_files_but_not_with_a_damaged_state(run, oth
         file.parent.mkdir(exist_ok=True)
         file.touch()
     run.train(8, keep_last=1)
-    assert {file.exists() for file in (*files, run.get(2) / WEIGHT_NAME)} == {stays}
+    assert {file.exists() for file in (*files, run.get(2) / LORA_WEIGHTS)} == {stays}
 
 
 @needs_symlinks

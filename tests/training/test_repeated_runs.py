@@ -11,11 +11,12 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.data.video import write_video
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.lora.files import METADATA
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.provenance import check_sources, fingerprint_sources, pin_recorded_models
-from demo_t2v.weights.lora.files import METADATA
-from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from helpers import in_process
 
 pytestmark = pytest.mark.usefixtures("quick_models")
@@ -130,7 +131,7 @@ def test_missing_model_is_written_again(final, tmp_path):
 def test_lora_of_another_peft_version_is_kept_and_its_scale_cannot_change(tmp_path):
     words = ("log_dir=lora", "lora.rank=1")
     train(tmp_path, *words)
-    file = tmp_path / "lora/final" / WEIGHT_NAME
+    file = tmp_path / "lora/final" / LORA_WEIGHTS
     original = shutil.copy(file, tmp_path)
     with safe_open(original, "pt") as stored:
         settings = json.loads(stored.metadata()[METADATA]) | {"unet.peft_version": "0.1"}
@@ -189,7 +190,7 @@ def test_built_in_model_does_not_replace_a_local_base(flat_folder, tmp_path, mon
 def test_new_folder_does_not_replace_a_hub_model(flat_folder, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     snapshot = shutil.copytree(flat_folder, tmp_path / "models--org--name/snapshots/0123")
-    monkeypatch.setattr("demo_t2v.weights.hub_download.download", lambda *_, **__: snapshot)
+    monkeypatch.setattr("demo_t2v.loaders.hub_download.download", lambda *_, **__: snapshot)
     recorded = record_sources("org/name")
     Path("org/name").mkdir(parents=True)
     assert record_sources("org/name", recorded) == recorded

@@ -15,11 +15,10 @@ import yaml
 
 from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.settings import load_run
-from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import PYTHON, ROOT, free_port, run
 from helpers.run_files import list_warnings, on_rename, read_files
@@ -32,7 +31,7 @@ FILE = Path("train.yaml")
 OFFICIAL = Path("configs/t2v_train_deepspeed.yaml")
 RUN = RunFolder(Path("run"))
 CLIPS = "--clips clips --name mine"
-LORA = Path("runs/mine/final", WEIGHT_NAME)
+LORA = Path("runs/mine/final", LORA_WEIGHTS)
 
 
 def edit(**keys):
@@ -340,7 +339,7 @@ def test_clips_run_follows_its_captions_and_survives_a_deleted_config(flat_folde
     resume, _ = list_advice(train(f"{CLIPS} --lr 0.02", code=2))
     assert "a cat runs" in train(resume)
     assert [*Path("runs/mine/samples").glob("*2-a-cat-runs*")]
-    assert Path("runs/mine/final-previous-1", WEIGHT_NAME).read_bytes() == old
+    assert Path("runs/mine/final-previous-1", LORA_WEIGHTS).read_bytes() == old
 
     Path("runs/mine.yaml").unlink()
     train(CLIPS)

@@ -13,14 +13,15 @@ from PIL import Image
 from safetensors import safe_open
 
 from demo_t2v.config import load
+from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.data.video import write_video
+from demo_t2v.loaders.base_model import find_built_in_base
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.training import lora_config
 from demo_t2v.training.config import AnyTrainConfig, MotionTokenTrainConfig
 from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.training.motion_tokens import has_interrupted_run, learn_motion_token
 from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
-from demo_t2v.weights.base_model import find_built_in_base
-from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -59,7 +60,7 @@ def test_trained_lora_works_with_the_printed_command(
     assert label == "To generate a video, run"
     generated = in_process.run(tmp_path, *shlex.split(command)[1:], "--steps", 1)
     assert generated.returncode == 0, generated.stderr
-    assert (tmp_path / "runs/mine/final" / WEIGHT_NAME).is_file()
+    assert (tmp_path / "runs/mine/final" / LORA_WEIGHTS).is_file()
 
     file = tmp_path / "runs/mine.yaml"
     config, text = load(AnyTrainConfig, file), file.read_text("utf-8")

@@ -5,11 +5,11 @@ import pytest
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.synthetic.default_model import ModelChoice, route_prompt
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.web.examples import get_example_grid, get_example_prompts
 from demo_t2v.web.motion_suggestions import remove_competing_actions, suggest_motions
 from demo_t2v.web.request import GenerationRequest
-from demo_t2v.weights.model_folder import BUILT_IN
 
 TIGER = "a tiger runs to the left in the forest"
 TIGER_MOTIONS = ["a tiger jumps", "a tiger runs to the right", "a tiger comes nearer"]

@@ -14,6 +14,8 @@ from torch import Tensor
 from transformers import CLIPTextModel
 
 from demo_t2v.core.errors import ModelError, UserError
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.components import CUSTOM_CLASSES
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.exporter import export
@@ -22,7 +24,6 @@ from demo_t2v.weights.convert.importer import convert
 from demo_t2v.weights.convert.key_maps import convert_vae_from_official
 from demo_t2v.weights.convert.openclip import convert_to_openclip
 from demo_t2v.weights.model import read_defaults
-from demo_t2v.weights.model_folder import BUILT_IN, CUSTOM_CLASSES
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.damage import spoil

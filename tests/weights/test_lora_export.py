@@ -12,11 +12,11 @@ from diffusers import TextToVideoSDPipeline
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
+from demo_t2v.loaders.lora.demo import add_lora
+from demo_t2v.loaders.lora.demo_keys import list_adaptable_layers
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.lora_export import export_lora
-from demo_t2v.weights.lora.demo import add_lora
-from demo_t2v.weights.lora.demo_keys import list_adaptable_layers
 from helpers import in_process
 from helpers.diffusers_folder import write_text_to_video_folder
 from helpers.pipelines import changed

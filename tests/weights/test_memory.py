@@ -23,6 +23,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.diffusion import caching
 from demo_t2v.diffusion.caching import CacheConfig, CacheName, StepCache
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -38,7 +39,6 @@ from demo_t2v.weights.memory import (
     read_component_infos,
     select_plan,
 )
-from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.host_memory import limit_ram

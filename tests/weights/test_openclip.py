@@ -10,6 +10,7 @@ from diffusers import AutoencoderKL
 from torch import Tensor
 from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTokenizer
 
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.models.state_dicts import StateDictError
 from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prompts
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
@@ -27,7 +28,6 @@ from demo_t2v.weights.convert.openclip import (
     convert_text_from_openclip,
     convert_to_openclip,
 )
-from demo_t2v.weights.model_folder import BUILT_IN
 from helpers.golden import DATA, make_input, recorded, relative_error, weight
 from helpers.golden_runs import run_vae
 from helpers.published_layout import autoencoder_shapes

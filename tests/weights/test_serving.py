@@ -20,9 +20,9 @@ import torch
 from diffusers import DiffusionPipeline
 from PIL import Image
 
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.motion_pipelines import WanMotionPipeline
 from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
-from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 from demo_t2v.weights.server_folder import write_server_folder
 from helpers import in_process

@@ -13,7 +13,7 @@ from diffusers.hooks import HookRegistry
 from diffusers.utils.torch_utils import unwrap_module
 from torch import nn
 
-from demo_t2v.weights.lora.effects import scale_loras
+from demo_t2v.loaders.lora.effects import scale_loras
 
 _LOCKS: Final[WeakKeyDictionary[Any, RLock]] = WeakKeyDictionary()
 """One lock per model. As an attribute, a lock would break `pickle` and `deepcopy`."""

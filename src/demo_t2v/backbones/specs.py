@@ -23,7 +23,7 @@ from demo_t2v.config.schema import ModelFeature
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.shell import join_command
 from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, GuidanceScale, Interval
-from demo_t2v.weights.model_folder import get_pipeline_class_name
+from demo_t2v.loaders.model_folder import get_pipeline_class_name
 
 Config = Mapping[str, Any]
 """The contents of `model_index.json` or of a component's `config.json`."""

@@ -26,7 +26,7 @@ from demo_t2v.evaluation.benchmark_config import (
 )
 from demo_t2v.evaluation.errors import UnreadableVideoError
 from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 
 _COMMAND: Final = "protocol"
 _OPTIONS: Final = get_schema_options(BenchmarkConfig)

@@ -13,16 +13,16 @@ from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder
-from demo_t2v.weights.hub_download import HubModel
-from demo_t2v.weights.readers import read_json_object
-from demo_t2v.weights.resolve import ModelFiles, resolve, resolve_training_output
-from demo_t2v.weights.sources import is_hub_id, is_official_checkpoint, locate
-from demo_t2v.weights.training_runs import (
+from demo_t2v.loaders.hub_download import HubModel
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import is_hub_id, is_official_checkpoint, locate
+from demo_t2v.loaders.training_runs import (
     Checkpoint,
     check_run_output_exists,
     find_latest_weights,
     is_training_output,
 )
+from demo_t2v.weights.resolve import ModelFiles, resolve, resolve_training_output
 
 
 class Precision(StrEnum):
@@ -143,6 +143,6 @@ def _resolve_checkpoint(source: Path, base: Path | None) -> Path:
 
 def is_lora(source: Path) -> bool:
     """Return True if `source` is a LoRA file or folder rather than a model."""
-    from demo_t2v.weights.lora import files  # imports diffusers
+    from demo_t2v.loaders.lora import files  # imports diffusers
 
     return files.is_lora(source) and not (source.is_file() and is_training_output(source))

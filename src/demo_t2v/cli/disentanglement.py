@@ -19,9 +19,9 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.synthetic.default_model import select_default_model
+from demo_t2v.loaders.base_model import select_weights_version
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.synthetic import DEFAULT_DATASET
-from demo_t2v.weights.base_model import select_weights_version
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
 from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:

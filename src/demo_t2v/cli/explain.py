@@ -31,7 +31,7 @@ from demo_t2v.inference.synthetic.default_model import (
     route_prompt,
 )
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb, warn_about_size
-from demo_t2v.weights.base_model import select_weights_version
+from demo_t2v.loaders.base_model import select_weights_version
 from demo_t2v.weights.resolve import resolve
 
 _DEFAULT_OUT: Final = Path("explanation.png")

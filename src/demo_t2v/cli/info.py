@@ -24,8 +24,11 @@ from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.inference.synthetic.default_model import select_default_model
+from demo_t2v.loaders.base_model import LoraRecord, identify_built_in_model
+from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.training_runs import Checkpoint
 from demo_t2v.synthetic.prompts.grammar import get_grammar
-from demo_t2v.weights.base_model import LoraRecord, identify_built_in_model
 from demo_t2v.weights.memory import (
     build_batch_spec,
     collect_component_infos,
@@ -35,13 +38,10 @@ from demo_t2v.weights.memory import (
     iter_plans,
 )
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.weights.resolve import resolve_for_config
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
-from demo_t2v.weights.training_runs import Checkpoint
 
 if TYPE_CHECKING:
-    from demo_t2v.weights.lora.info import LoraInfo
+    from demo_t2v.loaders.lora.info import LoraInfo
 
 
 @add_config_options(
@@ -71,7 +71,7 @@ def info(
         has_model = (path / STATE_FILE).is_file() and Checkpoint.read(path).is_complete_model
     lora_info = None
     if lora is not None:
-        from demo_t2v.weights.lora.info import LoraInfo  # imports diffusers
+        from demo_t2v.loaders.lora.info import LoraInfo  # imports diffusers
 
         lora_info = LoraInfo.read(lora)
     report: dict[str, Any] = {}
@@ -96,7 +96,7 @@ def info(
 def _is_local_lora(path: Path) -> bool:
     if path.as_posix() in BUILT_IN or not path_exists(path) or path_exists(path / MODEL_INDEX):
         return False
-    from demo_t2v.weights.lora.files import is_lora  # imports diffusers
+    from demo_t2v.loaders.lora.files import is_lora  # imports diffusers
 
     is_checkpoint_file = path.name in (RAW_WEIGHTS, EMA_WEIGHTS)  # these have LoRA keys too
     return not is_checkpoint_file and is_lora(path)

@@ -21,8 +21,8 @@ from demo_t2v.inference.synthetic.default_model import (
     get_built_in_model_option,
     route_prompt,
 )
-from demo_t2v.weights.fingerprint import get_cache_root
-from demo_t2v.weights.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.loaders.built_in import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from demo_t2v.cli.options import check_png_path
 from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.core.limits import MAX_SYNTHETIC_PROMPTS
+from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.synthetic import DATASET_NAMES
-from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.sensitivity import Sensitivity

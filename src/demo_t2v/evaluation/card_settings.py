@@ -15,6 +15,9 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.evaluation.card_history import RunOutput, find_run_output
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.lora.info import LoraInfo
+from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.config.derived import STEP_FORMULAS
 from demo_t2v.training.config.redaction import redact
@@ -25,9 +28,6 @@ from demo_t2v.training.config_record import (
     read_recorded_config,
 )
 from demo_t2v.training.deepspeed_json import SCHEDULE_KEYS
-from demo_t2v.weights.lora.info import LoraInfo
-from demo_t2v.weights.model_folder import BUILT_IN
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
 
 _PUBLIC_TEXT_KEYS: Final = ("train_dataset.class", "negative_prompt")
 """The keys with free text that a card shows. The others hold paths, captions and column names."""

@@ -21,7 +21,7 @@ from demo_t2v.config.inference import InferenceConfig, get_video_settings
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import get_public_name
-from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, is_checkpoint
+from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder, is_checkpoint
 from demo_t2v.core.shell import join_command
 from demo_t2v.evaluation.card_settings import summarize_training
 from demo_t2v.evaluation.statistics import Proportion
@@ -29,23 +29,20 @@ from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accu
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.records import SETTINGS, find_differences, get_setting
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.fingerprint import compute_fingerprint, hash_file
+from demo_t2v.loaders.lora.files import is_lora
+from demo_t2v.loaders.lora.info import LoraInfo
+from demo_t2v.loaders.sources import HUB_ID, OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.training_runs import list_checkpoint_models
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.visualization.grids import draw_contact_sheet
 from demo_t2v.weights.content_hash import compute_content_hash
-from demo_t2v.weights.fingerprint import compute_fingerprint, hash_file
-from demo_t2v.weights.lora.files import is_lora
-from demo_t2v.weights.lora.info import LoraInfo
 from demo_t2v.weights.memory import read_component_infos
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import (
-    BUILT_IN,
-    WEIGHT_NAME,
-    list_component_weight_files,
-)
 from demo_t2v.weights.resolve import resolve
-from demo_t2v.weights.sources import HUB_ID, OFFICIAL_REPOSITORIES
-from demo_t2v.weights.training_runs import list_checkpoint_models
 
 CARD: Final = "README.md"
 SAMPLES: Final = "samples.png"
@@ -197,7 +194,7 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
     hub_base = info.base_model or (None if lora.model in BUILT_IN else lora.model)
     base = "BASE" if lora.needs_added_motion_branch else info.base_model or lora.model or "BASE"
     source = info.repo or "FOLDER"
-    if lora.file.name != WEIGHT_NAME:
+    if lora.file.name != LORA_WEIGHTS:
         source += f"/{lora.file.name}"
     options = ["--model", base, "--lora", source, *lora.list_generate_options()]
     samples = _find_samples(lora.file, info.samples, of_lora=True) if info.samples else []

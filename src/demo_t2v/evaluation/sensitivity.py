@@ -27,14 +27,11 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.results import get_package_versions, keep_other_results, write_json
 from demo_t2v.evaluation.statistics import Estimate, estimate_mean
 from demo_t2v.evaluation.word_lists import WordLists
+from demo_t2v.loaders.components import TEXT_ENCODER, load_component
+from demo_t2v.loaders.model_folder import get_component_folder
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.training.data.features import load_tokenizer
-from demo_t2v.weights.model_folder import (
-    TEXT_ENCODER,
-    get_component_folder,
-    list_component_weight_files,
-    load_component,
-)
 from demo_t2v.weights.resolve import resolve, resolve_component
 
 

@@ -18,15 +18,15 @@ from demo_t2v.core.devices import free_memory, resolve_device
 from demo_t2v.core.errors import ModelError, is_out_of_memory
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
+from demo_t2v.loaders.fingerprint import hash_file
+from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.motion_tokens import find_motion_token_file
+from demo_t2v.loaders.offloading import disable_offload
+from demo_t2v.loaders.sources import PEFT_CONFIG
 from demo_t2v.weights import memory
-from demo_t2v.weights.fingerprint import hash_file
 from demo_t2v.weights.loading import move_to_device
-from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.model import ModelInfo, VideoPipeline, get_model_info
-from demo_t2v.weights.motion_tokens import find_motion_token_file
-from demo_t2v.weights.offloading import disable_offload
-from demo_t2v.weights.sources import PEFT_CONFIG
 
 R = TypeVar("R")
 _log = logging.getLogger(__name__)

@@ -131,7 +131,7 @@ def _read_token_names(sources: Sequence[str]) -> list[str]:
     """Return the names of the motion tokens in `sources`, raising an error for invalid files."""
     if not sources:
         return []
-    from demo_t2v.weights.motion_tokens import (
+    from demo_t2v.loaders.motion_tokens import (
         MotionToken,
     )  # imports torch
 

@@ -32,11 +32,11 @@ from demo_t2v.inference.records import (
 )
 from demo_t2v.inference.synthetic.default_model import get_built_in_model_option
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
+from demo_t2v.loaders.fingerprint import hash_file
+from demo_t2v.loaders.sources import PEFT_CONFIG
 from demo_t2v.synthetic.prompts.prompt_parser import parse_prompt
-from demo_t2v.weights.fingerprint import hash_file
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.resolve import resolve, resolve_for_config
-from demo_t2v.weights.sources import PEFT_CONFIG
 
 _SCALING_KEYS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
 
@@ -145,7 +145,7 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = hash_file(model.components_folder / SPEED_FILE)[:16]
     if config.motion_word:
-        from demo_t2v.weights.motion_tokens import find_motion_token_file  # imports torch
+        from demo_t2v.loaders.motion_tokens import find_motion_token_file  # imports torch
 
         hashes = [hash_path(find_motion_token_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
@@ -153,7 +153,7 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
         settings[f"{name}_hash"] = hash_file(file.path)[:16]
     if config.lora is None:
         return settings
-    from demo_t2v.weights.lora.files import find_lora_file  # imports diffusers
+    from demo_t2v.loaders.lora.files import find_lora_file  # imports diffusers
 
     files = [lora.file for lora in model.loras]
     files = files or [find_lora_file(lora.source) for lora in config.loras]

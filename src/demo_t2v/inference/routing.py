@@ -24,7 +24,7 @@ from demo_t2v.inference.synthetic.default_model import (
     substitute_prompt,
 )
 from demo_t2v.inference.workload import Workload
-from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner

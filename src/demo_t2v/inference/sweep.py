@@ -273,7 +273,7 @@ def _prepend_loras(config: InferenceConfig, shared: InferenceConfig) -> Inferenc
 
 def _list_experts(loras: Sequence[LoraOptions]) -> list[str]:
     """List the expert of each LoRA, which follows from its name unless it was set."""
-    from demo_t2v.weights.lora.files import find_lora_file  # imports torch
+    from demo_t2v.loaders.lora.files import find_lora_file  # imports torch
 
     files = [find_lora_file(lora.source) for lora in loras]
     return [
@@ -312,7 +312,7 @@ def _adopt_run_defaults(configs: Sequence[InferenceConfig], run: Axis) -> list[I
 
 def _adopt_clip_shape(configs: Sequence[InferenceConfig], lora: Path) -> list[InferenceConfig]:
     """Default to the size, length and frame rate of the clips that a LoRA was trained on."""
-    from demo_t2v.weights.lora.info import LoraInfo  # imports diffusers
+    from demo_t2v.loaders.lora.info import LoraInfo  # imports diffusers
 
     info = LoraInfo.read(lora)
     trained = info.get_call_arguments() | ({"fps": info.record.fps} if info.record else {})

@@ -33,13 +33,13 @@ from demo_t2v.inference.records import (
     find_differences,
     get_effective_settings,
 )
-from demo_t2v.weights.model_folder import (
+from demo_t2v.loaders.built_in import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_FINGERPRINT,
     FORMER_DEFAULT_MODEL,
 )
-from demo_t2v.weights.readers import read_json_object
+from demo_t2v.loaders.readers import read_json_object
 
 if TYPE_CHECKING:
     from demo_t2v.inference.request import Request

@@ -24,13 +24,13 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.loaders.model_folder import DEFAULT_KEYS
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
 from demo_t2v.training.config.upgrades import upgrade_config
 from demo_t2v.training.data.fingerprints import fingerprint_dataset, fingerprint_path
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 from demo_t2v.training.provenance import MODEL_KEYS
-from demo_t2v.weights.model_folder import DEFAULT_KEYS
 
 COMMAND_KEYS: Final = {
     *("log_dir", "threads", "parallel_threads", "num_workers", "train_dataset.threads"),

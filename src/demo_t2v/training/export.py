@@ -30,13 +30,13 @@ from demo_t2v.core.run_folder import (
     choose_backup_folder,
     rename_output,
 )
+from demo_t2v.loaders.adapted import get_base_model_folder
+from demo_t2v.loaders.lora.files import read_lora
+from demo_t2v.loaders.model_folder import BASE_KEY, iter_components
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config_record import SAMPLING_KEYS, read_recorded_config
 from demo_t2v.training.provenance import NEW_RUN_ADVICE
 from demo_t2v.training.task import Task
-from demo_t2v.weights.adapted import get_base_model_folder
-from demo_t2v.weights.lora.files import read_lora
-from demo_t2v.weights.model_folder import BASE_KEY, iter_components
 
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
 

@@ -14,7 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, check_content_prompt, check_token_name
+from demo_t2v.conditioning.motion_tokens import (
+    MOTION_TOKEN_WEIGHTS,
+    check_content_prompt,
+    check_token_name,
+)
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import ConfigError, MotionTokenError, UserError
@@ -25,6 +29,8 @@ from demo_t2v.core.run_folder import (
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.diffusion.noise import compute_shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.loaders.base_model import get_base_model_name
+from demo_t2v.loaders.motion_tokens import MotionToken, encode_empty_prompt
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner
@@ -33,9 +39,7 @@ from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
-from demo_t2v.weights.base_model import get_base_model_name
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 
 MAX_CLIPS: Final = 8
 
@@ -128,7 +132,7 @@ class MotionTokenTask(SimpleTask):
             self.null_state,
             get_base_model_name(self.unet),
         )
-        word.save(folder / WEIGHT_NAME)
+        word.save(folder / MOTION_TOKEN_WEIGHTS)
 
 
 def _init_embeddings(pipeline: DemoPipeline, config: MotionTokenTrainConfig) -> Tensor:
@@ -197,7 +201,7 @@ def learn_motion_token(
     run = config.log_dir / _compute_run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})
     yield from train(MotionTokenTask(config, pipeline, _encode_clips(pipeline, clips)), config)
-    MotionToken.read(RunFolder(run).final / WEIGHT_NAME).save(out)
+    MotionToken.read(RunFolder(run).final / MOTION_TOKEN_WEIGHTS).save(out)
     shutil.rmtree(run)
 
 

@@ -17,6 +17,14 @@ from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import MODEL_INDEX
+from demo_t2v.loaders.components import (
+    AUTOENCODER,
+    TEXT_ENCODER,
+    check_component,
+    get_init_arguments,
+)
+from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.unet import DemoUNet, get_downsampling_factor
 from demo_t2v.synthetic import DATASET_NAMES
 from demo_t2v.training.config import (
@@ -29,14 +37,6 @@ from demo_t2v.training.config import (
     VaeDistillationTrainConfig,
 )
 from demo_t2v.training.config.pretrained_models import find_motion_settings
-from demo_t2v.weights.lora.files import find_lora_file
-from demo_t2v.weights.model_folder import (
-    AUTOENCODER,
-    TEXT_ENCODER,
-    check_component,
-    get_component_folder,
-    get_init_arguments,
-)
 
 Network = TypeVar("Network")
 

@@ -12,29 +12,29 @@ from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
-from demo_t2v.models.unet import DemoUNet
-from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
-from demo_t2v.weights.base_model import (
+from demo_t2v.loaders.base_model import (
     CUSTOM,
     identify_built_in_model,
     select_weights_version,
     to_stored_name,
 )
-from demo_t2v.weights.fingerprint import DEMO_COMPONENTS, fingerprint_weights
-from demo_t2v.weights.lora.files import find_lora_file
-from demo_t2v.weights.model_folder import (
+from demo_t2v.loaders.built_in import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
     get_built_in_folder,
 )
-from demo_t2v.weights.resolve import resolve
-from demo_t2v.weights.training_runs import (
+from demo_t2v.loaders.fingerprint import DEMO_COMPONENTS, fingerprint_weights
+from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.training_runs import (
     Checkpoint,
     has_source_weights,
     is_training_output,
     list_checkpoint_models,
 )
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
+from demo_t2v.weights.resolve import resolve
 
 _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "base": DEMO_COMPONENTS,

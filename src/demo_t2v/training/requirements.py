@@ -15,16 +15,14 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
+from demo_t2v.loaders.built_in import get_built_in_folder
+from demo_t2v.loaders.lora.demo import require_peft
+from demo_t2v.loaders.sources import is_hub_id, is_official_checkpoint
+from demo_t2v.loaders.training_runs import is_training_output
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.networks import has_motion_branch
-from demo_t2v.weights.lora.demo import require_peft
-from demo_t2v.weights.model_folder import (
-    get_built_in_folder,
-)
-from demo_t2v.weights.sources import is_hub_id, is_official_checkpoint
-from demo_t2v.weights.training_runs import is_training_output
 
 _AVOID_RAFT: Final = "set `flow: lucas_kanade` and `flow_resolution: 32`"
 _PACKAGES: Final = {

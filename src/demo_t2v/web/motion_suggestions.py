@@ -12,12 +12,12 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.inference.synthetic.default_model import choose_model
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.synthetic.prompts.grammar import Grammar, get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, ParsedPrompt, parse_prompt
 from demo_t2v.web.examples import get_built_in_name
 from demo_t2v.web.request import MAX_QUOTED_CHARS, GenerationRequest
 from demo_t2v.web.routing import parse_actions
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 MAX_SUGGESTIONS: Final = 3
 _MOTIONS: Final = (

@@ -22,12 +22,12 @@ from demo_t2v.inference.synthetic.default_model import (
     choose_common_model,
     substitute_prompt,
 )
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.synthetic.prompts.prompt_parser import parse_prompt
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import MAX_QUOTED_CHARS, GenerationRequest, Tab
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 AUTO: Final = "auto"
 """The entry in the model selector that chooses a model automatically for each prompt."""

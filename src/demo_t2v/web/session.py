@@ -27,6 +27,7 @@ from demo_t2v.core.errors import (
 )
 from demo_t2v.inference.jobs import PrecisionOverflowError
 from demo_t2v.inference.runner import CancelledError
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
@@ -35,7 +36,6 @@ from demo_t2v.web.request import GenerationRequest, Tab
 from demo_t2v.web.routing import AUTO, route_form
 from demo_t2v.web.served_model import ServedModel
 from demo_t2v.weights.model import VideoPipeline
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 _HEARTBEAT_INTERVAL: Final = 0.5
 """If there is no progress for this many seconds, the last update is sent again."""

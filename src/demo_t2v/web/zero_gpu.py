@@ -10,11 +10,11 @@ from typing import Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.windows import get_default_stride, split_windows
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.visualization.step_attention import select_attention_steps
 from demo_t2v.web.request import GenerationRequest
 from demo_t2v.weights.memory import read_component_infos
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import BUILT_IN
 
 _STARTUP_SECONDS: Final = 15.0
 """Seconds to start a worker, move the weights to the GPU and write the files."""

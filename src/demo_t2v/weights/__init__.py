@@ -1,1 +1,1 @@
-"""Locate, inspect, fetch, load and save models, LoRAs and motion tokens."""
+"""Resolve, build and convert models, and plan their memory. Start with `resolve.py`."""

@@ -19,8 +19,9 @@ from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import LORA_WEIGHTS
-from demo_t2v.weights.base_model import CUSTOM, NAME_FILE, find_base, identify_built_in_model
-from demo_t2v.weights.fingerprint import (
+from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, find_base, identify_built_in_model
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.fingerprint import (
     FINGERPRINT,
     compute_fingerprint,
     fingerprint_weights,
@@ -28,10 +29,10 @@ from demo_t2v.weights.fingerprint import (
     get_cached_folder,
     log_conversion,
 )
-from demo_t2v.weights.model_folder import BUILT_IN, get_component_folder
-from demo_t2v.weights.model_properties import ModelProperties
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES, find_file, is_official_checkpoint
-from demo_t2v.weights.training_runs import (
+from demo_t2v.loaders.model_folder import get_component_folder
+from demo_t2v.loaders.model_properties import ModelProperties
+from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES, find_file, is_official_checkpoint
+from demo_t2v.loaders.training_runs import (
     Checkpoint,
     has_source_weights,
     has_teacher_without_motion,

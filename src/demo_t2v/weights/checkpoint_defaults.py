@@ -83,7 +83,7 @@ def find_checkpoint_defaults(
 
 def find_lora_defaults(loras: Sequence[LoraOptions]) -> CheckpointDefaults | None:
     """Return the defaults that a DEMO model's LoRAs call for. Raises UserError for a bad file."""
-    from demo_t2v.weights.lora.demo_keys import is_t2v_turbo  # imports torch
+    from demo_t2v.loaders.lora.demo_keys import is_t2v_turbo  # imports torch
 
     for lora in loras:
         if lora.strength and is_t2v_turbo(lora.source):

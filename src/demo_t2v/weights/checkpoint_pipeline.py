@@ -20,6 +20,11 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.loaders.components import CUSTOM_CLASSES, get_init_arguments, load_component
+from demo_t2v.loaders.model_folder import get_component_folder
+from demo_t2v.loaders.model_properties import ModelProperties
+from demo_t2v.loaders.readers import read_tensors
+from demo_t2v.loaders.training_runs import Checkpoint
 from demo_t2v.models.state_dicts import (
     StateDictError,
     check_state_dict,
@@ -28,15 +33,6 @@ from demo_t2v.models.state_dicts import (
 )
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.model_folder import (
-    CUSTOM_CLASSES,
-    get_component_folder,
-    get_init_arguments,
-    load_component,
-)
-from demo_t2v.weights.model_properties import ModelProperties
-from demo_t2v.weights.readers import read_tensors
-from demo_t2v.weights.training_runs import Checkpoint
 
 
 def describe_pipeline(

@@ -23,15 +23,15 @@ from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.messages import inform, warn_once
+from demo_t2v.loaders.lora.demo import require_peft
+from demo_t2v.loaders.lora.effects import change_loras
+from demo_t2v.loaders.lora.files import find_lora_file, read_lora
+from demo_t2v.loaders.lora.transformer import TRANSFORMER, add_lora, match_transformer_lora
+from demo_t2v.loaders.model_folder import iter_components
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import find_file
 from demo_t2v.weights.expert_names import find_named_expert
-from demo_t2v.weights.lora.demo import require_peft
-from demo_t2v.weights.lora.effects import change_loras
-from demo_t2v.weights.lora.files import find_lora_file, read_lora
-from demo_t2v.weights.lora.transformer import TRANSFORMER, add_lora, match_transformer_lora
-from demo_t2v.weights.model_folder import iter_components
-from demo_t2v.weights.readers import read_json_object
 from demo_t2v.weights.single_file import CONNECTORS, TransformerFile, inspect_single_file
-from demo_t2v.weights.sources import find_file
 
 if TYPE_CHECKING:
     from demo_t2v.backbones.motion_prompts import MotionPromptMixin

@@ -13,16 +13,12 @@ from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import check_dtype
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.messages import silence_library_logs, warn_once
+from demo_t2v.loaders.components import DTYPE
+from demo_t2v.loaders.model_folder import infer_variant, list_component_folders
+from demo_t2v.loaders.offloading import check_offload, enable_group_offload, enable_model_offload
+from demo_t2v.loaders.weight_variants import check_safetensors, list_variant_weight_files
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.custom_weights import ValidatedLora, apply_loras
-from demo_t2v.weights.model_folder import (
-    DTYPE,
-    check_safetensors,
-    infer_variant,
-    list_component_folders,
-    list_variant_weight_files,
-)
-from demo_t2v.weights.offloading import check_offload, enable_group_offload, enable_model_offload
 from demo_t2v.weights.single_file import TransformerFile, load_connectors, load_single_file
 
 if TYPE_CHECKING:

@@ -46,14 +46,10 @@ from demo_t2v.core.launch import get_local_world_size
 from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.loaders.model_folder import infer_variant, iter_components
+from demo_t2v.loaders.weight_variants import check_safetensors, list_variant_weight_files
 from demo_t2v.weights.memory_bounds import count_converted_bytes, count_min_activation_bytes
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import (
-    check_safetensors,
-    infer_variant,
-    iter_components,
-    list_variant_weight_files,
-)
 
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Memory needed in addition to weights and activations, in bytes, by device type.
@@ -135,7 +131,7 @@ def collect_component_infos(
     infos = {name: _build_component_info(model, name, kinds[name]) for name in names}
     if config is None or not (model.is_demo and config.loras):
         return infos
-    from demo_t2v.weights.lora.demo_keys import count_lora_parameters  # imports diffusers
+    from demo_t2v.loaders.lora.demo_keys import count_lora_parameters  # imports diffusers
 
     counts = count_lora_parameters([lora.source for lora in config.loras])
     return {name: replace(info, lora_parameters=counts[name]) for name, info in infos.items()}

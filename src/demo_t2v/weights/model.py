@@ -46,16 +46,17 @@ from demo_t2v.diffusion.guidance import (
     NO_MOTION_BRANCH,
     make_guidance,
 )
-from demo_t2v.weights.adapted import get_base_model_folder, read_adapted_defaults
+from demo_t2v.loaders.adapted import get_base_model_folder, read_adapted_defaults
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.fingerprint import compute_fingerprint
+from demo_t2v.loaders.model_folder import get_pipeline_class_name
+from demo_t2v.loaders.model_properties import ModelProperties
+from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.weights.checkpoint_defaults import (
     CheckpointDefaults,
     find_checkpoint_defaults,
     find_lora_defaults,
 )
-from demo_t2v.weights.fingerprint import compute_fingerprint
-from demo_t2v.weights.model_folder import BUILT_IN, get_pipeline_class_name
-from demo_t2v.weights.model_properties import ModelProperties
-from demo_t2v.weights.readers import read_json_object
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs

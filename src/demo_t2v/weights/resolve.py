@@ -23,7 +23,11 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import MODEL_INDEX
-from demo_t2v.weights.base_model import select_weights_version
+from demo_t2v.loaders.base_model import select_weights_version
+from demo_t2v.loaders.components import check_component
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import Source, is_hub_id, is_official_checkpoint, locate
+from demo_t2v.loaders.training_runs import Checkpoint, find_latest_weights, is_training_output
 from demo_t2v.weights.cached_models import (
     convert_checkpoint,
     convert_official_weights,
@@ -40,14 +44,10 @@ from demo_t2v.weights.model import (
     check_pipeline_class,
     resolve_device_for,
 )
-from demo_t2v.weights.model_folder import check_component
-from demo_t2v.weights.readers import read_json_object
-from demo_t2v.weights.sources import Source, is_hub_id, is_official_checkpoint, locate
-from demo_t2v.weights.training_runs import Checkpoint, find_latest_weights, is_training_output
 
 if TYPE_CHECKING:
+    from demo_t2v.loaders.hub_download import HubModel
     from demo_t2v.pipeline import DemoPipeline
-    from demo_t2v.weights.hub_download import HubModel
 
 
 class ModelFiles:
@@ -70,7 +70,7 @@ class ModelFiles:
         self.source, self.to_train, self.add_motion = source, to_train, add_motion
         self._hub: HubModel | None = None
         if source.kind == "hub":
-            from demo_t2v.weights.hub_download import HubModel  # imports the Hub client
+            from demo_t2v.loaders.hub_download import HubModel  # imports the Hub client
 
             self._hub = HubModel(source.name, replaced=replaced)
 
@@ -163,7 +163,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
     check_pipeline_class(name, index, from_image=config.image is not None)
     check_options(spec := get_spec(index), config)
     if files.source.kind == "hub" and config.offload != "none" and config.engine != "ray":
-        from demo_t2v.weights.offloading import check_offload  # imports diffusers
+        from demo_t2v.loaders.offloading import check_offload  # imports diffusers
 
         check_offload(config.offload, resolve_device(config.device, config.dtype)[0])
     model = None
@@ -242,7 +242,7 @@ def resolve_component(name: str, *kinds: str, accepts_model: bool = False) -> Pa
         return Path(name)
     if not is_hub_id(name):
         raise ModelError(f"{name} is neither a folder nor a Hub repository (org/name).")
-    from demo_t2v.weights.hub_download import HubModel
+    from demo_t2v.loaders.hub_download import HubModel
 
     model = HubModel(name, (*[MODEL_INDEX] * accepts_model, "config.json"))
     if (file := model.fetch_index()).name == MODEL_INDEX:

@@ -13,8 +13,8 @@ from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder, parse_step
 from demo_t2v.core.weight_files import check_weight_file
+from demo_t2v.loaders.training_runs import Checkpoint, has_source_weights
 from demo_t2v.weights.resolve import resolve
-from demo_t2v.weights.training_runs import Checkpoint, has_source_weights
 
 MAX_CHECKPOINTS: Final = 4
 

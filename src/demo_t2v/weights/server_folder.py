@@ -20,19 +20,19 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import MODEL_INDEX
-from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.adapted import get_base_model_folder
-from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import (
+from demo_t2v.loaders.adapted import get_base_model_folder
+from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
     infer_variant,
     iter_components,
     link_or_copy,
-    list_variant_weight_files,
     remove_local_paths,
 )
-from demo_t2v.weights.pipeline_folder import write_import_stub, write_import_stubs
-from demo_t2v.weights.readers import read_json_object
+from demo_t2v.loaders.pipeline_folder import write_import_stub, write_import_stubs
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.weight_variants import list_variant_weight_files
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.model import ModelInfo
 
 _TEXT_FILE_PATTERNS: Final = ("*.json", "*.txt", "*.model")
 

@@ -19,11 +19,11 @@ from diffusers.models.model_loading_utils import load_gguf_checkpoint
 from torch import Tensor, nn
 
 from demo_t2v.core.errors import ModelError
+from demo_t2v.loaders.components import DTYPE
+from demo_t2v.loaders.original_keys import convert_connector_key, convert_keys
+from demo_t2v.loaders.readers import FP8_METADATA_KEYS, read_tensors
+from demo_t2v.loaders.weight_checks import list_unused_layers
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
-from demo_t2v.weights.model_folder import DTYPE
-from demo_t2v.weights.original_keys import convert_connector_key, convert_keys
-from demo_t2v.weights.readers import FP8_METADATA_KEYS, read_tensors
-from demo_t2v.weights.weight_checks import list_unused_layers
 
 CONNECTORS: Final = "connectors"
 """The LTX-2 component that projects the text embeddings. Checkpoints include its weights."""

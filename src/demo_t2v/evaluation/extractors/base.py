@@ -33,10 +33,11 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.weights.model_folder import list_component_weight_files, load_component
-from demo_t2v.weights.readers import read_json_object
+from demo_t2v.loaders.components import load_component
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import is_hub_id
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.weights.resolve import resolve_component
-from demo_t2v.weights.sources import is_hub_id
 
 Features = NDArray[np.float32]
 """Feature vectors (N, D), either one per frame or one for the whole video."""

@@ -21,10 +21,11 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 from demo_t2v.evaluation.frame_stream import ClipFrames
-from demo_t2v.weights.model_folder import list_component_weight_files, load_component
-from demo_t2v.weights.readers import read_json_object
+from demo_t2v.loaders.components import load_component
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import find_file
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.weights.resolve import resolve_component
-from demo_t2v.weights.sources import find_file
 
 I3D_FILE: Final = "i3d_torchscript.pt"
 I3D_WEIGHTS: Final = (

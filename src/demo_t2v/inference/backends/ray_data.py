@@ -47,9 +47,9 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan
 from demo_t2v.inference.storage import RemoteFolder, open_folder
-from demo_t2v.weights.model_folder import get_built_in_folder
+from demo_t2v.loaders.built_in import get_built_in_folder
+from demo_t2v.loaders.sources import is_official_checkpoint
 from demo_t2v.weights.resolve import resolve_for_config
-from demo_t2v.weights.sources import is_official_checkpoint
 
 _ADVICE: Final = (
     "If memory runs out, lower --workers or --batch-size, or choose a smaller --model. If nodes "

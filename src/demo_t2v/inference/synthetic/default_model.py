@@ -21,11 +21,11 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.messages import inform, quote_value, warn_once
 from demo_t2v.inference.jobs import Job
+from demo_t2v.loaders.base_model import find_base, find_built_in_base
+from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
 from demo_t2v.synthetic.prompts.substitution import PromptRewriter
-from demo_t2v.weights.base_model import find_base, find_built_in_base
-from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 
 FALLBACK_MODEL: Final = "sprites"
 """The model to use when the default model does not support a subject, motion or option."""
@@ -199,8 +199,8 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     else:
         return None
     if (base := find_built_in_base(Path(source))) is None:
-        from demo_t2v.weights.lora.files import find_lora_file  # imports torch
-        from demo_t2v.weights.motion_tokens import find_motion_token_file
+        from demo_t2v.loaders.lora.files import find_lora_file  # imports torch
+        from demo_t2v.loaders.motion_tokens import find_motion_token_file
 
         find = find_lora_file if config.loras else find_motion_token_file
         base = find_base(find(source), weights_type)

@@ -18,11 +18,11 @@ from demo_t2v.config.inference import ResolvedConfig, get_flag
 from demo_t2v.core.errors import SpeedError, UserError
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.jobs import Job
+from demo_t2v.loaders.base_model import LoraRecord, identify_built_in_model, read_lora_record
+from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
-from demo_t2v.weights.base_model import LoraRecord, identify_built_in_model, read_lora_record
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import BUILT_IN
 
 _SPEED_FACTORS: Final = {"": 1.0, "slowly": 0.5, "quickly": 2.0}
 """The speed multiplier of each adverb in the training clips of the `tiny` and `toys` models."""
@@ -77,7 +77,7 @@ def _has_timeline(job: Job, config: ResolvedConfig) -> bool:
 
 
 def _find_lora_record(source: str) -> LoraRecord | None:
-    from demo_t2v.weights.lora.files import find_lora_file  # imports diffusers
+    from demo_t2v.loaders.lora.files import find_lora_file  # imports diffusers
 
     with suppress(UserError, OSError):  # loading reports a missing LoRA
         return read_lora_record(find_lora_file(source))

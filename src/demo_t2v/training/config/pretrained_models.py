@@ -17,17 +17,17 @@ from typing import Final, Literal, TypeVar
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
-from demo_t2v.training.config.base import TrainConfig
-from demo_t2v.training.config.denoiser import DenoiserTrainConfig
-from demo_t2v.weights.model_folder import AUTOENCODER, TEXT_ENCODER
-from demo_t2v.weights.readers import read_json_object
-from demo_t2v.weights.sources import is_hub_id, is_official_checkpoint, locate
-from demo_t2v.weights.training_runs import (
+from demo_t2v.loaders.components import AUTOENCODER, TEXT_ENCODER
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import is_hub_id, is_official_checkpoint, locate
+from demo_t2v.loaders.training_runs import (
     check_run_output_exists,
     has_source_weights,
     has_teacher_without_motion,
     is_lora_without_motion,
 )
+from demo_t2v.training.config.base import TrainConfig
+from demo_t2v.training.config.denoiser import DenoiserTrainConfig
 
 Config = TypeVar("Config", bound=TrainConfig)
 _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
@@ -114,7 +114,7 @@ def find_motion_settings(config: DenoiserTrainConfig) -> dict[str, str]:
     if config.p_motion_off:
         settings["`p_motion_off`"] = "p_motion_off=0"
     if config.lora.pretrained is not None:
-        from demo_t2v.weights.lora.demo_keys import adapts_motion_branch  # imports diffusers
+        from demo_t2v.loaders.lora.demo_keys import adapts_motion_branch  # imports diffusers
 
         if adapts_motion_branch(config.lora.pretrained):
             settings["the motion layers of `lora.pretrained`"] = "lora.pretrained=null"

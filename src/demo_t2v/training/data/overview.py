@@ -27,11 +27,11 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices, read_fram
 from demo_t2v.data.file_types import infer_media_type_from_extension
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import ClipSamplingConfig
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.data.sources import is_split_without_cache, open_videos
-from demo_t2v.weights.model_folder import get_component_folder
 
 _MAX_SQUARE_ASPECT: Final = 1.1
 """Maximum aspect ratio at which a video still counts as square."""

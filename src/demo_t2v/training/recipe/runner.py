@@ -24,6 +24,7 @@ from demo_t2v.core.operating_system import block_shutdown_signals
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, choose_backup_folder
 from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
+from demo_t2v.loaders.components import load_component
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
 from demo_t2v.training.distributed.deepspeed_conflicts import check_typed_keys
@@ -35,7 +36,6 @@ from demo_t2v.training.run import MetricsRecord, train_stage
 from demo_t2v.training.run_conflicts import DEFAULT_SIZE_KEYS, RunConflictError
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.settings import RunSettings
-from demo_t2v.weights.model_folder import load_component
 from demo_t2v.weights.resolve import load_pipeline
 
 _NO_PREVIEWS: Final = {"preview_prompts": ()}

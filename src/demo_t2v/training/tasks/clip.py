@@ -22,6 +22,7 @@ from demo_t2v.core.run_folder import (
 )
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.tokenizer import build_clip_vocabulary
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
@@ -32,7 +33,6 @@ from demo_t2v.training.networks import build_model
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import render_single_frame_clips, stack_clip_frames
 from demo_t2v.training.tasks.pretrained import load_encoder
-from demo_t2v.weights.model_folder import get_component_folder
 
 SYNTHETIC_TOKENIZER_SAMPLES: Final = 4000
 TOKENIZER_SAMPLES: Final = 1000

@@ -22,6 +22,8 @@ from demo_t2v.diffusion.guidance import Denoiser, make_guidance
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.loaders.adapted import write_adapted_index
+from demo_t2v.loaders.lora.demo import write_lora
 from demo_t2v.losses.motion import video_motion_loss
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.models.text import TextEmbeddings
@@ -29,9 +31,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.pretrained import add_trainable_lora
-from demo_t2v.weights.adapted import write_adapted_index
 from demo_t2v.weights.checkpoint_pipeline import describe_pipeline
-from demo_t2v.weights.lora.demo import write_lora
 
 _LOSS_WEIGHTS: Final = ("video_motion_weight",)
 """The loss weights that `DistillationTask.loss` applies."""

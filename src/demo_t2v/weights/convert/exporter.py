@@ -19,11 +19,14 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
+    LORA_WEIGHTS,
     RAW_WEIGHTS,
     RunFolder,
     is_checkpoint,
 )
 from demo_t2v.core.shell import join_command
+from demo_t2v.loaders.readers import read_tensors
+from demo_t2v.loaders.training_runs import Checkpoint, find_latest_weights
 from demo_t2v.models.state_dicts import (
     StateDictError,
     check_state_dict,
@@ -54,9 +57,6 @@ from demo_t2v.weights.convert.openclip import (
     convert_to_openclip,
     extract_text_tower,
 )
-from demo_t2v.weights.model_folder import WEIGHT_NAME
-from demo_t2v.weights.readers import read_tensors
-from demo_t2v.weights.training_runs import Checkpoint, find_latest_weights
 
 _Weights = Mapping[str, Tensor]
 
@@ -139,7 +139,7 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
         return read_weights(source / "unet"), read_weights(source / "motion_encoder")
     files = [source / RAW_WEIGHTS, source / EMA_WEIGHTS]
     files = [file for file in files if file.is_file()]
-    if not files and (source / WEIGHT_NAME).is_file():
+    if not files and (source / LORA_WEIGHTS).is_file():
         raise ModelError(
             f"{source} is a LoRA, not a model. Pass its run folder to export it merged into its "
             "base model, or remove --official to export only the LoRA."

@@ -36,10 +36,10 @@ from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.shell import join_command
 from demo_t2v.core.weight_files import check_legacy_format, diagnose_download, is_hub_cache_link
+from demo_t2v.loaders.readers import read_tensors
+from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.weights.convert.key_maps import has_motion_keys
-from demo_t2v.weights.model_folder import list_component_weight_files
-from demo_t2v.weights.readers import read_tensors
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
 
 BASE: Final = "text2video_pytorch_model.pth"
 AUTOENCODER: Final = "VQGAN_autoencoder.pth"

@@ -30,6 +30,12 @@ from demo_t2v.core.run_folder import (
 )
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
+from demo_t2v.loaders.components import get_init_arguments, load_component
+from demo_t2v.loaders.fingerprint import CONVERSION_LOG
+from demo_t2v.loaders.model_folder import get_pipeline_class_name, remove_local_paths
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes, is_finite
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -61,16 +67,6 @@ from demo_t2v.weights.convert.openclip import (
     convert_clip_from_openclip,
     convert_text_from_openclip,
 )
-from demo_t2v.weights.fingerprint import CONVERSION_LOG
-from demo_t2v.weights.model_folder import (
-    get_init_arguments,
-    get_pipeline_class_name,
-    list_component_weight_files,
-    load_component,
-    remove_local_paths,
-)
-from demo_t2v.weights.readers import read_json_object
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
 
 ConvertedDtype = Literal["float32", "float16"]
 _SHARD_BYTES: Final = 500_000_000

@@ -24,15 +24,15 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.shell import join_command
+from demo_t2v.loaders.base_model import find_built_in_base
+from demo_t2v.loaders.lora.demo import get_layer_ranks
+from demo_t2v.loaders.lora.demo_keys import KOHYA_PREFIX, DemoLora, is_motion_key
+from demo_t2v.loaders.lora.files import PEFT_PREFIX
+from demo_t2v.loaders.sources import PEFT_CONFIG
+from demo_t2v.loaders.training_runs import list_checkpoint_models
 from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
-from demo_t2v.weights.base_model import find_built_in_base
 from demo_t2v.weights.convert.key_maps import map_official_names
-from demo_t2v.weights.lora.demo import get_layer_ranks
-from demo_t2v.weights.lora.demo_keys import KOHYA_PREFIX, DemoLora, is_motion_key
-from demo_t2v.weights.lora.files import PEFT_PREFIX
-from demo_t2v.weights.sources import PEFT_CONFIG
-from demo_t2v.weights.training_runs import list_checkpoint_models
 
 _log = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
@@ -21,7 +22,6 @@ from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import stack_clip_frames
 from demo_t2v.training.tasks.clip import build_tokenizer
 from demo_t2v.training.tasks.pretrained import load_encoder
-from demo_t2v.weights.model_folder import get_component_folder
 
 HEAD_HIDDEN_SIZE: Final = 256
 """Hidden size of the head that maps a caption embedding to pixels."""

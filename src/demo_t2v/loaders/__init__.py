@@ -1,0 +1,1 @@
+"""What the pipelines need to locate, load, save and offload models, LoRAs and motion tokens."""
