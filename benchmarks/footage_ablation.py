@@ -57,7 +57,7 @@ from PIL import Image
 from support.ablation import Metrics, format_ablation, log_training, run_ablation
 from support.held_out_loss import compute_held_out_loss
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.config import load, read_json
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import is_cpu_training

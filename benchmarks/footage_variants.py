@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from support.ablation import Metrics, format_difference
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.config import read_json
 
 LOSSES: Final = ("text_motion", "video_motion", "regularization")

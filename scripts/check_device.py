@@ -10,8 +10,8 @@ import sys
 from collections.abc import Sequence
 
 from demo_t2v.cli import LazyCommands
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.cli.flag_names import normalize_flag
-from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.cli.videos import build_inference_config
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import check_dtype, get_device_name_and_memory, resolve_device

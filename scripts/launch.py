@@ -20,8 +20,9 @@ from typing import Any
 import typer
 
 from demo_t2v.cli import app
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.cli.flag_names import normalize_flag
-from demo_t2v.cli.terminal import handle_cli_errors, protect_standard_streams
+from demo_t2v.cli.streams import protect_standard_streams
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.deepspeed_launcher import run_deepspeed

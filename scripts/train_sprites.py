@@ -20,8 +20,8 @@ from typing import Final
 
 import torch
 
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.cli.recipe import train_recipe
-from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.signals import stop_unless_hosted

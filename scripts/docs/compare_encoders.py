@@ -44,7 +44,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.host_resources import count_cpus

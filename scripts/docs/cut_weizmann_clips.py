@@ -16,7 +16,7 @@ import av
 import numpy as np
 from PIL import Image
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.errors import UserError
 

@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.inference.runner import to_uint8

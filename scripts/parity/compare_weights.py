@@ -24,7 +24,7 @@ import numpy as np
 from filelock import FileLock, Timeout
 from PIL import Image, ImageDraw
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.core.atomic_io import atomic_write, hash_path
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.outputs import read_manifest

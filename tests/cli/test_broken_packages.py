@@ -4,7 +4,7 @@ from importlib import import_module
 
 import pytest
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 
 
 @pytest.mark.parametrize("error", ["OSError", "ValueError"])

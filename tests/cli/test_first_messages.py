@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from demo_t2v.cli import app
-from demo_t2v.cli.terminal import advise_on_device_errors, handle_cli_errors
+from demo_t2v.cli.errors import advise_on_device_errors, handle_cli_errors
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.synthetic.prompts.grammar import get_grammar

@@ -5,7 +5,7 @@ import os
 import pytest
 from rich.table import Table
 
-from demo_t2v.cli.terminal import print_tables
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.conditioning.blend import Blend, parse_blend
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig, load

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Group
 from rich.table import Table
 
-from demo_t2v.cli.terminal import print_tables
+from demo_t2v.cli.tables import print_tables
 from helpers.in_process import run
 
 

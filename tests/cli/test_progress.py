@@ -16,8 +16,8 @@ from rich.progress import Progress
 from tqdm import trange
 
 from demo_t2v.cli import app
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import show_progress
-from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.progress import report_download, report_phase
 from helpers.published_layout import BASE, DEMO, write_published
 from helpers.systems import needs_posix
@@ -253,7 +253,7 @@ def test_thread_of_the_bar_ends_with_the_bar():
 
 def test_bar_stops_although_its_thread_is_stuck(monkeypatch):
     release = threading.Event()
-    target = "demo_t2v.cli.terminal._Progress._refresh_until_stopped"
+    target = "demo_t2v.cli.progress._Progress._refresh_until_stopped"
     monkeypatch.setattr(target, lambda _: release.wait(60))
     before = set(threading.enumerate())
     with redirect_stderr(Terminal()), progress_bar("bar", 1):

@@ -4,7 +4,7 @@ import pickle
 
 import pytest
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.core.devices import DeviceError
 from demo_t2v.core.errors import RankError, UserError
 from demo_t2v.inference.jobs import Job, JobFailure, PrecisionOverflowError

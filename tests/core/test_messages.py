@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from rich.table import Table
 
-from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress_bar
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.repeated_warnings import limit_repeated_warnings
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.core.messages import escape_control_characters, inform, quote_value, warn_once
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers import in_process

@@ -87,7 +87,7 @@ def test_terminating_a_forked_child_does_not_stop_its_parent(tmp_path):
 def test_error_after_a_swallowed_signal_is_reported_as_a_stop(tmp_path):
     program = """if True:
         import signal, weakref
-        from demo_t2v.cli.terminal import handle_cli_errors
+        from demo_t2v.cli.errors import handle_cli_errors
         from demo_t2v.core.signals import stop_on_signals
         with stop_on_signals(), handle_cli_errors():
             weakref.finalize(set(), signal.raise_signal, signal.SIGTERM)
@@ -119,7 +119,7 @@ def test_forced_exit_shows_the_cursor_again():
 def test_ctrl_c_ends_a_command_whose_terminal_has_stopped_reading():
     program = """if True:
         import signal, termios
-        from demo_t2v.cli.terminal import progress_bar
+        from demo_t2v.cli.progress import progress_bar
         from demo_t2v.core.signals import stop_on_signals
         signal.signal(signal.SIGINT, signal.default_int_handler)
         with stop_on_signals(timeout=0.1), progress_bar("training", 1):

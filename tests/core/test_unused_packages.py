@@ -6,7 +6,7 @@ from importlib import import_module
 import pytest
 from peft import import_utils
 
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.core.unused_packages import diagnose_broken_package
 from demo_t2v.loaders.lora import demo as lora
 from helpers import in_process

@@ -8,8 +8,8 @@ from traceback import format_exception
 import pytest
 import torch
 
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.cli.memory_advice import explain_out_of_memory
-from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.errors import CommandStopped, ModelError, UserError
 from demo_t2v.inference.backends.ray_supervision import pack_error, unpack_error
 

@@ -192,7 +192,7 @@ def test_training_continues_after_output_pipe_closes(tmp_path: Path) -> None:
 
 PROGRAM = """
 import sys
-from demo_t2v.cli.terminal import protect_standard_streams, reserve_stdout
+from demo_t2v.cli.streams import protect_standard_streams, reserve_stdout
 
 protect_standard_streams()
 with reserve_stdout() as report:

@@ -275,7 +275,7 @@ def test_recipe_stops_its_processes_and_resumes(folder):
     program = """if True:
         import sys
         from pathlib import Path
-        from demo_t2v.cli.terminal import handle_cli_errors
+        from demo_t2v.cli.errors import handle_cli_errors
         from demo_t2v.training.recipe.runner import Recipe, run_recipe
         with handle_cli_errors():
             list(run_recipe(Recipe.read(Path("recipe.yaml"), sys.argv[1:]), processes=2))

@@ -11,8 +11,9 @@ import typer
 from typer.core import TyperGroup
 
 from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit_options
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import run_workload
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.config.inference import get_inference_options, get_schema_options
 from demo_t2v.core.errors import CommandStopped, EvaluationError
 from demo_t2v.evaluation.benchmark_config import (

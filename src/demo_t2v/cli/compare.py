@@ -14,6 +14,7 @@ import typer
 from demo_t2v.cli.compare_results import make_scorer, write_results
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.options import ConfigFile, Overwrite, add_config_options
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import show_progress
 from demo_t2v.cli.scoring import (
     METRIC_OPTIONS,
@@ -21,7 +22,6 @@ from demo_t2v.cli.scoring import (
     Resolution,
     pop_metric_options,
 )
-from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.cli.videos import (
     PromptArguments,
     PromptOption,

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.scoring import print_scores
-from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.devices import free_memory
 from demo_t2v.inference.comparison import Comparison
 from demo_t2v.inference.workload import Workload

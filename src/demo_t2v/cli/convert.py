@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs

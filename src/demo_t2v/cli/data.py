@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from demo_t2v.cli.errors import advise_on_device_errors
 from demo_t2v.cli.options import drop_none
-from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_resources import check_frames_fit

@@ -10,7 +10,8 @@ import typer
 from rich.table import Table
 
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable

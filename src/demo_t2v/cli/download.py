@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.core.errors import UserError
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, suppress
 from threading import Thread
 
-from demo_t2v.cli.terminal import ERROR_PREFIX
+from demo_t2v.cli.errors import ERROR_PREFIX
 
 
 @contextmanager

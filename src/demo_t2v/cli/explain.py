@@ -13,7 +13,7 @@ from demo_t2v.cli.options import (
     check_png_path,
     load_flags,
 )
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path

@@ -15,8 +15,8 @@ from demo_t2v.cli.options import (
     add_config_options,
     collect_explicit_options,
 )
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import report_progress
-from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
 from demo_t2v.config.loader import merge_config, read_yaml

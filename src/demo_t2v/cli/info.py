@@ -17,7 +17,7 @@ from rich.table import Table
 
 from demo_t2v.backbones.activations import ITEM_BYTES
 from demo_t2v.cli.options import add_config_options, load_flags
-from demo_t2v.cli.terminal import print_tables
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import path_exists

@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from demo_t2v.cli.errors import advise_on_device_errors
 from demo_t2v.cli.options import add_config_options, drop_none, load_flags
-from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.streams import reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.limits import MAX_TRAINING_STEPS

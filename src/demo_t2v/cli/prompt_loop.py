@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import handle_cli_errors, limit_repeated_warnings, progress_bar
+from demo_t2v.cli.errors import handle_cli_errors
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.repeated_warnings import limit_repeated_warnings
 from demo_t2v.cli.videos import build_inference_config, generate_videos, is_override
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options

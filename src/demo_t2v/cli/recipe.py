@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TextIO
 
 import typer
 
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.shell import join_command

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.core.atomic_io import make_folder
 
 

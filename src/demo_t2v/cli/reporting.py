@@ -12,7 +12,7 @@ from typing import Any
 
 import typer
 
-from demo_t2v.cli.terminal import ProgressBar, progress_bar
+from demo_t2v.cli.progress import ProgressBar, progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory, resolve_device
 from demo_t2v.core.errors import CommandStopped

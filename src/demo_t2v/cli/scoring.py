@@ -12,7 +12,8 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options, load_flags
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import load
 from demo_t2v.config.inference import get_schema_options
 from demo_t2v.core.atomic_io import check_writable

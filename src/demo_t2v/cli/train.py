@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from demo_t2v.cli.errors import advise_on_device_errors
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
-from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
+from demo_t2v.cli.streams import reserve_stdout
 from demo_t2v.config.field_types import check_device
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.errors import ConfigError

@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.core.atomic_io import check_writable
 
 vbench = typer.Typer(

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from demo_t2v.cli.options import collect_explicit_options
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import report_progress
-from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.loader import merge_config
 from demo_t2v.config.schema import resembles_key
