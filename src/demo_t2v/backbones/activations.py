@@ -13,8 +13,6 @@ from typing import Any, Final
 
 TEXT_COMPONENTS: Final = ("content_encoder", "motion_encoder")
 DENOISING_COMPONENTS: Final = ("unet", "vae")
-TEXT_ENCODER: Final = "text_encoder"
-"""The component name of the text encoder in third-party pipelines."""
 ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 2}
 _WAN_TILES: Final = (256, 192)
 _LTX_TILES: Final = (512, 448)

@@ -13,7 +13,6 @@ from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder
-from demo_t2v.loaders.hub_download import HubModel
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import is_hub_id, is_official_checkpoint, locate
 from demo_t2v.loaders.training_runs import (
@@ -22,6 +21,7 @@ from demo_t2v.loaders.training_runs import (
     find_latest_weights,
     is_training_output,
 )
+from demo_t2v.weights.minimal_download import MinimalHubModel
 from demo_t2v.weights.resolve import ModelFiles, resolve, resolve_training_output
 
 
@@ -121,7 +121,7 @@ def convert(
 
             name = source.as_posix()  # may be a Hub ID
             if is_hub_id(name) and not is_official_checkpoint(name):
-                model = HubModel(name)
+                model = MinimalHubModel(name)
                 check_convertible(name, read_json_object(model.fetch_index()))
                 model.read_large_download()
                 source = model.fetch()

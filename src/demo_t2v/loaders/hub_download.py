@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 import huggingface_hub as hub
 
-from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.atomic_io import check_free_space
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.hub import Repository, RepositoryError, download
@@ -48,8 +46,8 @@ class HubModel:
     """The files that may describe the model. `config.json` describes a single component."""
     replaced: Collection[str] = ()
     """The components of which only the config is needed."""
-    without: Collection[str] | None = None
-    """The components to skip. Defaults to those that the CLI does not load."""
+    without: Collection[str] = ()
+    """The components to skip."""
     patterns: Sequence[str] = (*MODEL_FILES, *EXTRA_FILES)
     variant: str | None = None
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -77,7 +75,7 @@ class HubModel:
 
         def choose(repository: Repository) -> list[str]:
             nonlocal missing
-            weights = [*filter(_is_weight_file, self._list_needed_files(repository))]
+            weights = [*filter(is_weight_file, self._list_needed_files(repository))]
             missing = repository.count_missing_bytes(weights)
             remedy = "Free up space, or set HF_HOME to another disk."
             check_free_space(Path(hub.constants.HF_HUB_CACHE), missing, remedy, ModelError)
@@ -136,9 +134,8 @@ class HubModel:
         if index.get(BASE_KEY) == BASE_FOLDER:
             patterns += [f"{BASE_FOLDER}/{pattern}" for pattern in self.patterns]
         files = select_files_to_load(repository.files, patterns, self.variant)
-        with suppress(ModelError):  # a DEMO model's unlisted `clip` folder is used in training
-            if get_spec(index).motion_pipeline is not None:
-                files = drop_unlisted_folders(files, index)
+        if "transformer" in index:  # a DEMO model's unlisted `clip` folder is used in training
+            files = drop_unlisted_folders(files, index)
         return [
             file
             for file in files
@@ -147,24 +144,17 @@ class HubModel:
         ]
 
     def _list_needed_files(self, repository: Repository) -> list[str]:
-        files = drop_duplicate_weights(repository, self._list_files(repository))
-        # The CLI accepts cached weights of another variant, which Python has downloaded.
-        if self.without is None:
-            configs = [file for file in files if not _is_weight_file(file)]
-            if self._is_complete(repository.download([self._find_index(repository)])):
-                return configs
-        return files
+        return drop_duplicate_weights(repository, self._list_files(repository))
 
     def _list_skipped(self, folder: Path) -> Collection[str]:
-        with suppress(ModelError):  # a single component, or a model that must be converted first
-            if self.without is None:
-                return get_spec(read_json_object(folder / MODEL_INDEX)).unused_components
-        return self.without or ()
+        """List the components to skip. A subclass may read the model's index from `folder`."""
+        return self.without
 
     def _is_complete(self, folder: Path) -> bool:
         has_configs = all((folder / part / "config.json").is_file() for part in self.replaced)
         return has_configs and has_weights(folder, (*self._list_skipped(folder), *self.replaced))
 
 
-def _is_weight_file(name: str) -> bool:
+def is_weight_file(name: str) -> bool:
+    """Return True if a file of a repository holds weights."""
     return name.endswith((".safetensors", ".bin"))

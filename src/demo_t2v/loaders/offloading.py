@@ -18,14 +18,12 @@ from diffusers.hooks import HookRegistry, apply_group_offloading
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from demo_t2v.backbones.activations import TEXT_ENCODER
-from demo_t2v.config.inference import TRANSFORMERS
+from demo_t2v.config.inference import TEXT_ENCODER, TRANSFORMERS
 from demo_t2v.core.devices import SHARED_MEMORY
 from demo_t2v.core.errors import ModelError
 
 if TYPE_CHECKING:
-    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
-    from demo_t2v.pipeline import DemoPipeline
+    from diffusers import DiffusionPipeline
 
 _GROUP_HOOK: Final = "group_offloading"
 _PREFETCH_HOOKS: Final = ("layer_execution_tracker", "lazy_prefetch_group_offloading")
@@ -42,7 +40,7 @@ def check_offload(offload: str, device: str) -> None:
         )
 
 
-def enable_model_offload(pipeline: DemoPipeline | MotionPromptMixin, device: torch.device) -> None:
+def enable_model_offload(pipeline: DiffusionPipeline, device: torch.device) -> None:
     """Keep one component on `device` at a time, even when the VAE encodes an input image.
 
     diffusers offloads only a component's predecessor in text-to-video order. The text encoder would
@@ -69,7 +67,7 @@ def enable_model_offload(pipeline: DemoPipeline | MotionPromptMixin, device: tor
         cleanup.enter_context(transformer.register_forward_pre_hook(offload_others))
 
 
-def enable_group_offload(pipeline: DemoPipeline | MotionPromptMixin, device: torch.device) -> None:
+def enable_group_offload(pipeline: DiffusionPipeline, device: torch.device) -> None:
     """Keep the weights in CPU memory, and move each module to `device` only while it runs.
 
     The transformers are moved one block at a time, and the text encoder one layer at a time. Each
@@ -117,7 +115,7 @@ def disable_offload(pipeline: Any) -> None:
     pipeline.to("cpu", silence_dtype_warnings=True)
 
 
-def _get_cleanup(pipeline: DemoPipeline | MotionPromptMixin) -> ExitStack:
+def _get_cleanup(pipeline: DiffusionPipeline) -> ExitStack:
     """Return the stack that removes the hooks that diffusers' `remove_all_hooks` leaves."""
     cleanup: ExitStack = vars(pipeline).setdefault("_offload_cleanup", ExitStack())
     return cleanup

@@ -65,8 +65,8 @@ __all__ = ["{name}"]
 class DownloadMixin:
     """Makes `from_pretrained` download Hub repositories through `core.hub`.
 
-    Unlike the diffusers `download` method, this mixin works with mirrors that cannot list files,
-    and it loads cached models without network access.
+    It downloads only the files that are loaded, and uses the cached copy of a model if the Hub is
+    unreachable.
     """
 
     foreign_components: tuple[str, ...] = ()
@@ -120,7 +120,9 @@ class DownloadMixin:
             return Path(cls.download(source.name, **options))
         if source.kind == "folder":
             return source.path
-        from demo_t2v.weights.resolve import ModelFiles  # which imports the pipelines
+        # Converting official weights or a checkpoint builds a pipeline, so this import goes up the
+        # layers. It is the only exception in the import contracts.
+        from demo_t2v.weights.resolve import ModelFiles
 
         return ModelFiles(source).fetch()
 

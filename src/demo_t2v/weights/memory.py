@@ -21,14 +21,19 @@ from demo_t2v.backbones.activations import (
     DENOISING_COMPONENTS,
     ITEM_BYTES,
     TEXT_COMPONENTS,
-    TEXT_ENCODER,
     BatchSpec,
     ComponentInfo,
     ComponentInfos,
 )
 from demo_t2v.backbones.specs import get_spec_for_components
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, Offload, ResolvedConfig
+from demo_t2v.config.inference import (
+    CHOSEN_BY_PLANNER,
+    TEXT_ENCODER,
+    TRANSFORMERS,
+    Offload,
+    ResolvedConfig,
+)
 from demo_t2v.core.devices import (
     SHARED_MEMORY,
     get_device_name_and_memory,

@@ -46,8 +46,8 @@ from demo_t2v.weights.model import (
 )
 
 if TYPE_CHECKING:
-    from demo_t2v.loaders.hub_download import HubModel
     from demo_t2v.pipeline import DemoPipeline
+    from demo_t2v.weights.minimal_download import MinimalHubModel
 
 
 class ModelFiles:
@@ -68,11 +68,11 @@ class ModelFiles:
         replaced: Collection[str] = (),
     ) -> None:
         self.source, self.to_train, self.add_motion = source, to_train, add_motion
-        self._hub: HubModel | None = None
+        self._hub: MinimalHubModel | None = None
         if source.kind == "hub":
-            from demo_t2v.loaders.hub_download import HubModel  # imports the Hub client
+            from demo_t2v.weights.minimal_download import MinimalHubModel  # imports the Hub client
 
-            self._hub = HubModel(source.name, replaced=replaced)
+            self._hub = MinimalHubModel(source.name, replaced=replaced)
 
     def read_index(self) -> Mapping[str, Any]:
         """Return `model_index.json`, or for a model that must be converted, only its class."""
@@ -242,10 +242,12 @@ def resolve_component(name: str, *kinds: str, accepts_model: bool = False) -> Pa
         return Path(name)
     if not is_hub_id(name):
         raise ModelError(f"{name} is neither a folder nor a Hub repository (org/name).")
-    from demo_t2v.loaders.hub_download import HubModel
+    from demo_t2v.weights.minimal_download import MinimalHubModel
 
-    model = HubModel(name, (*[MODEL_INDEX] * accepts_model, "config.json"))
-    if (file := model.fetch_index()).name == MODEL_INDEX:
+    index_names = (MODEL_INDEX, "config.json") if accepts_model else ("config.json",)
+    model = MinimalHubModel(name, index_names)
+    file = model.fetch_index()
+    if file.name == MODEL_INDEX:
         check_pipeline_class(name, read_json_object(file), demo_only=True)
     else:
         check(read_json_object(file))
