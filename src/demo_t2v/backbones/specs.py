@@ -273,8 +273,9 @@ def _get_ltx2_defaults(
     _index: Config, transformer: Config, _vae: Config, scheduler: Config
 ) -> ModelDefaults:
     distilled = is_distilled_ltx2(scheduler)
+    full_steps = 40 if is_ltx_2_0(transformer) else 30
     return ModelDefaults(
-        steps=8 if distilled else 40 if is_ltx_2_0(transformer) else 30,
+        steps=8 if distilled else full_steps,
         guidance=1.0 if distilled else 3.0,
         guidance_interval=ALL_NOISE_LEVELS,
         negative_prompt=_LTX2_NEGATIVE_PROMPT,

@@ -95,7 +95,8 @@ def select_weights_version(model: str, sources: Sequence[str | Path]) -> str:
     """Return `model`, or the earlier version that the first LoRA or motion token needs."""
     if not sources or model != DEFAULT_MODEL or get_built_in_folder(model) is None:
         return model
-    if (base := find_built_in_base(Path(sources[0])) or "").startswith(f"{model}-"):
+    base = find_built_in_base(Path(sources[0]))
+    if base is not None and base.startswith(f"{model}-"):
         inform(f"Using {base} because it is the base model of {sources[0]}.")
         return base
     return model

@@ -229,8 +229,11 @@ class MotionTokenMixin:
         Raises:
             KeyError: If one of the names does not refer to a loaded token.
         """
-        names = [names] if isinstance(names, str) else names
-        for name in list(self.motion_words) if names is None else names:
+        if names is None:
+            names = list(self.motion_words)
+        elif isinstance(names, str):
+            names = [names]
+        for name in names:
             del self.motion_words[name]
 
     def make_text_conditioner(self) -> TextConditioner:

@@ -230,7 +230,9 @@ def _download_file(
     chosen: list[str] = []
 
     def choose_from(files: Collection[str]) -> str | None:
-        return (named if named in files else None) if named else select(files, files)
+        if not named:
+            return select(files, files)
+        return named if named in files else None
 
     def choose(repository: Repository) -> list[str]:
         if (file := choose_from(repository.files)) is None:

@@ -50,8 +50,9 @@ class Checkpoint:
         try:
             state = CheckpointState.read(folder)
             has_ema = EMA_WEIGHTS in state.files or (folder / EMA_WEIGHTS).exists()
-            uses_ema = path.name != RAW_WEIGHTS and has_ema
-            files = [folder / name for name in (RAW_WEIGHTS, EMA_WEIGHTS)[: 1 + uses_ema]]
+            files = [folder / RAW_WEIGHTS]
+            if has_ema and path.name != RAW_WEIGHTS:
+                files.append(folder / EMA_WEIGHTS)
             for file in files:
                 with safe_open(file, framework="numpy"):
                     pass

@@ -34,9 +34,8 @@ _UNET_PREFIX: Final = re.compile(r"^((unet\.)?base_model\.model\.|lora_unet_)")
 def upgrade_base(name: str | None, file: Path | None = None) -> str | None:
     """Return today's name of a recorded base, or the base inferred from `file` if there is none."""
     if name is not None or file is None:
-        return {DEFAULT_MODEL: FORMER_DEFAULT_MODEL, "tiny-0.7": DEFAULT_MODEL}.get(
-            name or "", name
-        )
+        renamed = {DEFAULT_MODEL: FORMER_DEFAULT_MODEL, "tiny-0.7": DEFAULT_MODEL}
+        return None if name is None else renamed.get(name, name)
     header, data_offset = read_safetensors_header(file)
     if "null_state" in header:
         return _infer_token_base(file, header["null_state"], data_offset)
@@ -68,7 +67,9 @@ def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
             return False
         return shape[1:] == weight[1:] if matrix in ("A", "down") else shape[0] == weight[0]
 
-    for model in _LEGACY_LORA_BASES if matrices else ():
+    if not matrices:
+        return None
+    for model in _LEGACY_LORA_BASES:
         weights = read_layer_shapes(model)
         if all(fits(weights.get(layer), which, entry["shape"]) for layer, which, entry in matrices):
             return model

@@ -72,7 +72,9 @@ def follow_shard_index(files: list[Path]) -> list[Path]:
 
 
 def _list_indexed_shards(files: Sequence[Path]) -> list[Path]:
-    for index in sorted(files[0].parent.glob("[!.]*.index*.json")) if files else ():
+    if not files:
+        return []
+    for index in sorted(files[0].parent.glob("[!.]*.index*.json")):
         with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
             names = {*json.loads(index.read_bytes())["weight_map"].values()}
             if shards := [file for file in files if file.name in names]:

@@ -243,7 +243,8 @@ def _locate_source(
 
     def list_candidates() -> Iterator[Path]:
         yield Path(source.folder)
-        for name in (base.as_posix(), source.name) if base else (source.name,):
+        names = [base.as_posix(), source.name] if base else [source.name]
+        for name in names:
             related = (Path(name), *list_checkpoint_models(Path(name)))
             if checkpoint.folder.resolve() not in map(Path.resolve, related):  # avoid a cycle
                 with suppress(UserError):

@@ -113,14 +113,20 @@ def load_backbone(
         if file.has_connectors:
             load_connectors(file, pipeline.connectors)
     apply_loras(pipeline, loras)  # before casting, or peft would store the LoRAs in fp8 too
-    for name, transformer in pipeline.transformers.items() if fp8 else ():
-        if name in files and files[name].quantized_bytes:
-            warn_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
-        else:
-            transformer.enable_layerwise_casting(torch.float8_e4m3fn, getattr(torch, precision))
+    if fp8:
+        _store_in_fp8(pipeline, files, getattr(torch, precision))
     if vae_tiling:
         pipeline.vae.enable_tiling()
     return pipeline
+
+
+def _store_in_fp8(pipeline: Any, files: Mapping[str, TransformerFile], dtype: torch.dtype) -> None:
+    """Store the weights of the unquantized transformers in fp8, and compute in `dtype`."""
+    for name, transformer in pipeline.transformers.items():
+        if name in files and files[name].quantized_bytes:
+            warn_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
+        else:
+            transformer.enable_layerwise_casting(torch.float8_e4m3fn, dtype)
 
 
 def move_to_device(pipeline: DemoPipeline | MotionPromptMixin, device: str, offload: str) -> None:

@@ -211,9 +211,8 @@ def estimate_peak_memory(
         in_float32 = name in get_spec_for_components(networks).float32_components
         item = ITEM_BYTES["float32"] if in_float32 else request.item
         weights[name] = _estimate_device_weights(network, item, plan)
-        if request.is_float16 and network.overflowing_parameters:
-            is_whole = plan.offload in ("none", "model")
-            weights[name] += 2 * network.overflowing_parameters * is_whole
+        if request.is_float16 and plan.offload in ("none", "model"):
+            weights[name] += 2 * network.overflowing_parameters
         needs[name] = active[name] * OVERHEAD[kind]
         if (plan.offload, name) == ("sequential", "unet"):
             # The largest layers run at a low resolution, where the activations are smaller.
@@ -452,8 +451,9 @@ def check_weights_fit(name: str, size: int, allocated: int, precision: str) -> N
     """
     if problem := describe_ram_shortage(name, size, precision):
         if exceeds_memory(allocated, get_ram_and_swap()):
-            mapped = " On a CPU, --dtype float32 reads float32 files from disk as needed."
-            raise ModelError(problem + mapped * (precision == "bfloat16"))
+            if precision == "bfloat16":
+                problem += " On a CPU, --dtype float32 reads float32 files from disk as needed."
+            raise ModelError(problem)
         warn_once(f"{problem} Continuing, because the weights may be read from disk as needed.")
 
 

@@ -152,16 +152,20 @@ class ModelInfo:
         from demo_t2v.weights.custom_weights import find_custom_weights  # imports torch
 
         loras, files = find_custom_weights(self.name, self.folder, self.index, config)
-        for file in files.values() if self.spec.family == LTX.family else ():
-            if file.vae_width and file.vae_width != self.autoencoder["block_out_channels"][-1]:
-                raise ModelError(
-                    f"{file.path} includes a different VAE than {self.name}. Set --model to the "
-                    "file's version of LTX-Video, or to version 0.9.5 for a later 2B file."
-                )
+        if self.spec.family == LTX.family:
+            for file in files.values():
+                self._check_ltx_vae(file)
         transformer = files.get(self.spec.denoiser)
         path = transformer.path if transformer else None
         recognized = find_checkpoint_defaults(self.index, self.name, path)
         return replace(self, loras=loras, single_files=files, checkpoint_defaults=recognized)
+
+    def _check_ltx_vae(self, file: TransformerFile) -> None:
+        if file.vae_width and file.vae_width != self.autoencoder["block_out_channels"][-1]:
+            raise ModelError(
+                f"{file.path} includes a different VAE than {self.name}. Set --model to the "
+                "file's version of LTX-Video, or to version 0.9.5 for a later 2B file."
+            )
 
     @property
     def public_name(self) -> str:

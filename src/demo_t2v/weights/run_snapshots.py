@@ -68,7 +68,7 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
     end = max(steps, default=0)
     if has_final and state and state.finished:  # the last checkpoint has the same weights
         final = f"final (step {steps.pop()})"
-    intervals = MAX_CHECKPOINTS + (end not in steps)
+    intervals = MAX_CHECKPOINTS if end in steps else MAX_CHECKPOINTS + 1
     snapshots = {f"step {n}": run.get_checkpoint(n) for n in _select_steps(steps, end / intervals)}
     if has_final:
         snapshots[final] = run.final

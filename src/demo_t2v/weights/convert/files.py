@@ -137,7 +137,7 @@ class OfficialFiles:
                 f"{denoiser} contains the base UNet, which has no motion transformers. Rename it "
                 f"to {BASE}."
             )
-        needed = (AUTOENCODER, CLIP, MOTION_ENCODER)[: 3 if motion else 2]
+        needed = (AUTOENCODER, CLIP, MOTION_ENCODER) if motion else (AUTOENCODER, CLIP)
         missing = [name for name in needed if not companions[name].is_file()]
         if missing:
             missing_files = ", ".join(companions[name].name for name in missing)

@@ -190,8 +190,9 @@ def _open_official_checkpoint(files: OfficialFiles) -> SourceComponents:
             convert_text_from_openclip,
         )
     if ignored := list_ignored_keys(read_torch_file(denoiser), sources["unet"].network):
+        noun = "tensor" if len(ignored) == 1 else "tensors"
         inform(
-            f"{denoiser} has {len(ignored)} extra tensor{'s' * (len(ignored) > 1)} that the UNet "
+            f"{denoiser} has {len(ignored)} extra {noun} that the UNet "
             f"does not use ({format_examples(ignored)}). Extra tensors are ignored, as in the "
             "official code.",
             CONVERSION_LOG,
