@@ -146,7 +146,7 @@ class HubModel:
     def _list_needed_files(self, repository: Repository) -> list[str]:
         return drop_duplicate_weights(repository, self._list_files(repository))
 
-    def _list_skipped(self, folder: Path) -> Collection[str]:
+    def _list_skipped(self, folder: Path) -> Collection[str]:  # noqa: ARG002
         """List the components to skip. A subclass may read the model's index from `folder`."""
         return self.without
 

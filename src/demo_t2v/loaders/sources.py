@@ -15,14 +15,17 @@ from urllib.parse import unquote
 
 from demo_t2v.config.official import suggest_clone
 from demo_t2v.core.atomic_io import check_path_accessible, describe_broken_link, path_exists
-from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 from demo_t2v.loaders.readers import read_json_object
-from demo_t2v.loaders.training_runs import check_run_output_exists, is_training_output
+from demo_t2v.loaders.training_runs import (
+    check_run_output_exists,
+    find_latest_file,
+    is_training_output,
+)
 
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
@@ -179,9 +182,9 @@ def find_file(
         standard = [str(inside / name) for name in names if (path / inside / name).is_file()]
         others = (f for f in (path / inside).glob("*") if f.suffix in suffixes and accept(f))
         name = select(standard, (str(inside / other.name) for other in others))
-        file = path / name if name else _find_latest_output(RunFolder.at(path), names)
+        file = path / name if name else find_latest_file(RunFolder.at(path), names)
     elif file is None and (run := RunFolder.containing(path)) and run.path.is_dir():
-        if latest := _find_latest_output(run, names):
+        if latest := find_latest_file(run, names):
             raise error(
                 f"Could not find the {what} {path}. This run's latest is in {latest.parent}."
             )
@@ -196,16 +199,6 @@ def find_file(
         raise error(f"{file}: The {what} must be a {' or '.join(suffixes)} file.")
     check_weight_file(file, error)
     return file
-
-
-def _find_latest_output(run: RunFolder, names: Sequence[str]) -> Path | None:
-    """Return a run's exported file, or that of a checkpoint that has been trained further."""
-    folders = [run.final, *run.list_step_folders()]
-    with suppress(OSError, ValueError, IndexError):
-        if not CheckpointState.read(folders[1]).finished:
-            folders.append(folders.pop(0))
-    files = (folder / name for folder in folders for name in names)
-    return next(filter(Path.is_file, files), None)
 
 
 def _match_hub_file(source: str) -> re.Match[str] | None:

@@ -145,6 +145,35 @@ def is_training_output(path: Path) -> bool:
     return is_finished or is_checkpoint(path) or bool(list_checkpoint_models(path))
 
 
+def is_export_outdated(run: RunFolder, exported: Path) -> bool:
+    """Return True if a run has trained further since it wrote `exported`, a file in `final/`.
+
+    The latest checkpoint with a readable state decides. If it is the run's last step but is newer
+    than the file, the run was extended and then stopped before it could export.
+    """
+    for folder in run.list_step_folders():
+        try:
+            state = CheckpointState.read(folder)
+        except (OSError, ValueError):
+            continue
+        is_newer = (folder / STATE_FILE).stat().st_mtime > exported.stat().st_mtime
+        return is_newer or not state.finished
+    return False
+
+
+def find_latest_file(run: RunFolder, names: Sequence[str]) -> Path | None:
+    """Return a run's latest file with one of `names`, such as its LoRA, or None if it has none."""
+    exported = _find_first_file([run.final], names)
+    if exported is not None and not is_export_outdated(run, exported):
+        return exported
+    return _find_first_file(run.list_step_folders(), names) or exported
+
+
+def _find_first_file(folders: Sequence[Path], names: Sequence[str]) -> Path | None:
+    files = (folder / name for folder in folders for name in names)
+    return next(filter(Path.is_file, files), None)
+
+
 def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoint | Path:
     """Return the checkpoint at `path`, or the latest weights if `path` is a training run.
 
@@ -164,15 +193,14 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
             break
         except ModelError as error:
             errors.append(error)
-    final = RunFolder(path).final
-    if (final / MODEL_INDEX).is_file():
+    run = RunFolder(path)
+    if (run.final / MODEL_INDEX).is_file():
         if latest is None or not latest.is_complete_model:
-            return final
-        is_current = (final / MODEL_INDEX).stat().st_mtime >= (
-            latest.folder / STATE_FILE
-        ).stat().st_mtime
-        if latest.state.finished and is_current and not prefer_checkpoint:
-            return final
+            return run.final
+        # After a corrupt checkpoint was skipped, `latest` has older weights than the export.
+        use_checkpoint = prefer_checkpoint and not errors
+        if not use_checkpoint and not is_export_outdated(run, run.final / MODEL_INDEX):
+            return run.final
     if latest is None:
         raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")
     for error_ in errors:

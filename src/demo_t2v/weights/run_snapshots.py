@@ -13,7 +13,7 @@ from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder, parse_step
 from demo_t2v.core.weight_files import check_weight_file
-from demo_t2v.loaders.training_runs import Checkpoint, has_source_weights
+from demo_t2v.loaders.training_runs import Checkpoint, has_source_weights, is_export_outdated
 from demo_t2v.weights.resolve import resolve
 
 MAX_CHECKPOINTS: Final = 4
@@ -54,7 +54,8 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
     run = find_run(path)
     folders = run.list_step_folders()
     is_lora = any((folder / LORA_WEIGHTS).is_file() for folder in (run.final, *folders))
-    has_final = (run.final / (LORA_WEIGHTS if is_lora else MODEL_INDEX)).is_file()
+    exported = run.final / (LORA_WEIGHTS if is_lora else MODEL_INDEX)
+    has_final = exported.is_file()
     folders = [folder for folder in folders if _is_usable(folder, is_lora)]
     if not (folders or has_final):
         raise ModelError(
@@ -66,8 +67,8 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
         state = CheckpointState.read(folders[0])
     steps = sorted(map(parse_step, folders))
     end = max(steps, default=0)
-    if has_final and state and state.finished:  # the last checkpoint has the same weights
-        final = f"final (step {steps.pop()})"
+    if has_final and state and state.finished and not is_export_outdated(run, exported):
+        final = f"final (step {steps.pop()})"  # the last checkpoint has the same weights
     intervals = MAX_CHECKPOINTS if end in steps else MAX_CHECKPOINTS + 1
     snapshots = {f"step {n}": run.get_checkpoint(n) for n in _select_steps(steps, end / intervals)}
     if has_final:

@@ -1,0 +1,78 @@
+"""`--model`, `--lora` and `compare --run` agree on a training run's latest weights."""
+
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from demo_t2v.core.checkpoint_state import CheckpointState, TrainState
+from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE, RunFolder
+from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.training_runs import Checkpoint, find_latest_weights
+from demo_t2v.weights.run_snapshots import read_run_snapshots
+
+START = 1_700_000_000
+
+
+def write_run(folder: Path, finished: bool, exported_at: int) -> RunFolder:
+    """Write steps 10 and 20 at those seconds, and a `final/` with both a model index and a LoRA."""
+    run = RunFolder(folder)
+    for step in (10, 20):
+        checkpoint = run.get_checkpoint(step)
+        checkpoint.mkdir(parents=True)
+        for name in (RAW_WEIGHTS, LORA_WEIGHTS):
+            save_file({"weight": torch.ones(1)}, checkpoint / name)
+        CheckpointState(
+            progress=TrainState(step=step),
+            files=[RAW_WEIGHTS],
+            kind="single",
+            processes=1,
+            optimizer="adamw",
+            averaged_steps=0,
+            scaler={},
+            precision=None,
+            finished=finished and step == 20,
+            sources={},
+            model={},
+        ).write(checkpoint)
+        os.utime(checkpoint / STATE_FILE, (START + step, START + step))
+    run.final.mkdir()
+    (run.final / MODEL_INDEX).write_text("{}")
+    save_file({"weight": torch.ones(1)}, run.final / LORA_WEIGHTS)
+    for file in run.final.iterdir():
+        os.utime(file, (START + exported_at, START + exported_at))
+    return run
+
+
+@pytest.mark.parametrize(
+    ("finished", "exported_at", "latest", "columns"),
+    [
+        (True, 30, "final", ["step 10", "final (step 20)"]),
+        (True, 20, "final", ["step 10", "final (step 20)"]),  # a disk with coarse times
+        (True, 0, "00000020", ["step 10", "step 20", "final"]),  # killed before the second export
+        (False, 30, "00000020", ["step 10", "step 20", "final"]),  # a copy of a resumed run
+    ],
+)
+def test_outdated_export_is_passed_over(tmp_path, finished, exported_at, latest, columns):
+    write_run(tmp_path, finished, exported_at)
+    model = find_latest_weights(tmp_path)
+    assert (model.folder if isinstance(model, Checkpoint) else model).name == latest
+    assert find_lora_file(tmp_path).parent.name == latest
+    assert [*read_run_snapshots(tmp_path).snapshots] == columns
+
+
+@pytest.mark.parametrize("prefer_checkpoint", [False, True])
+def test_export_is_preferred_to_the_checkpoint_before_a_corrupt_one(tmp_path, prefer_checkpoint):
+    run = write_run(tmp_path, finished=True, exported_at=30)
+    (run.get_checkpoint(20) / RAW_WEIGHTS).write_bytes(b"")
+    assert find_latest_weights(tmp_path, prefer_checkpoint) == run.final
+    assert find_lora_file(tmp_path).parent == run.final
+
+
+def test_corrupt_state_does_not_hide_that_training_was_resumed(tmp_path):
+    run = write_run(tmp_path, finished=False, exported_at=0)
+    (run.get_checkpoint(20) / STATE_FILE).write_text("{")
+    assert find_latest_weights(tmp_path).folder == run.get_checkpoint(10)
+    assert find_lora_file(tmp_path).parent == run.get_checkpoint(20)  # its LoRA is intact
