@@ -28,7 +28,7 @@ from transformers import CLIPTextConfig, CLIPTextModel
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.importer import make_modelscope_scheduler
@@ -91,7 +91,7 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
     config = resolved.resolve_config(requested)
     plan, note = select_plan(resolved, config, args.batch)
     jobs = make_jobs([("1", "a dog runs over a beach")], args.batch, 0)
-    runner = Runner.load(resolved, config, plan, jobs)
+    runner = load_runner(resolved, config, plan, jobs)
     cuda = torch.cuda.is_available()
     results: dict[str, Any] = {"plan": note} if note else {}
     if args.warm_up:  # the first steps autotune or compile kernels

@@ -51,6 +51,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.evaluation.results import write_json
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.weights.model import ModelInfo
@@ -175,7 +176,7 @@ def run(args: argparse.Namespace) -> None:
     config = InferenceConfig(device=args.device, batch_size=8, num_inference_steps=args.steps)
     columns, reports, sheet = {}, {}, []
     for name, model in models.items():
-        runner = Runner.load(model, config)
+        runner = load_runner(model, config)
         verdicts: dict[str, list[CaseResult]] = {}
         for row in dict.fromkeys(args.rows):
             started, verdicts[row], strips = time.monotonic(), [], {True: [], False: []}

@@ -25,6 +25,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.evaluation.synthetic.benchmark import evaluate
 from demo_t2v.evaluation.synthetic.score import compute_accuracies
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.runner import Runner
 from demo_t2v.weights.resolve import resolve
 
@@ -84,7 +85,7 @@ def main() -> None:
             for variant in args.variants
         }
         runners = {
-            variant: Runner.load(resolve(config.model), config)
+            variant: load_runner(resolve(config.model), config)
             for variant, config in configs.items()
         }
     except UserError as error:

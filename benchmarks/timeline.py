@@ -28,6 +28,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.windows import split_windows
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import (
@@ -193,7 +194,7 @@ def main() -> None:
     parser.add_argument("--frames", type=int, default=16)
     args = parser.parse_args()
     config = InferenceConfig(device="cpu", num_frames=args.frames, batch_size=8)
-    runner = Runner.load(resolve(args.model), config)
+    runner = load_runner(resolve(args.model), config)
     starts = [round(n * args.frames / args.segments) for n in range(args.segments)]
     without_spins = [motion for motion in MOTIONS if "spins" not in motion]
     for name, motions in (("directions", LINEAR_MOTIONS), ("all but spins", without_spins)):

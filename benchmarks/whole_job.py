@@ -35,7 +35,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.allocator import allow_allocator_changes, keep_freed_memory
 from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.weights.resolve import resolve
 
 PROMPT, GUIDANCE, FULL_STEPS = "a dog runs over a beach", 9.0, 50
@@ -54,7 +54,7 @@ def load_ours(folder: Path, steps: int, dtype: str | None) -> Job:
     options: dict[str, Any] = {"dtype": dtype or "auto", "num_inference_steps": steps}
     config = InferenceConfig(model=str(folder), device="cpu", guidance_scale=GUIDANCE, **options)
     jobs = make_jobs([("1", PROMPT)], 1, 0)
-    runner = Runner.load(resolve(str(folder)), config, None, jobs)
+    runner = load_runner(resolve(str(folder)), config, None, jobs)
 
     def run(mark: Mark) -> NDArray[Any]:
         return np.asarray(runner.decode(runner.denoise(jobs, lambda _: mark()).latents)[0])

@@ -20,6 +20,7 @@ from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import SpeedError
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
@@ -172,7 +173,7 @@ def main() -> None:
         parser.error(
             f"{model.name} is a LoRA and uses its base model's calibration. Calibrate the base."
         )
-    runner = Runner.load(model, InferenceConfig(device=args.device))
+    runner = load_runner(model, InferenceConfig(device=args.device))
     calibration = calibrate_speed(runner, args.across, args.others, args.knobs, print_speeds)
     calibration.write(model.folder)
     print(f"Wrote the calibration to {model.folder}")

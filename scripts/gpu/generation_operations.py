@@ -13,7 +13,7 @@ from pathlib import Path
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.weights.resolve import resolve
 from fake_gpu import install
 from official_sizes import save
@@ -26,7 +26,7 @@ def main() -> None:
         save("DEMO", Path(folder))
         config = InferenceConfig(model=folder, num_inference_steps=1)
         jobs = make_jobs([("1", "a dog runs")], 1, 0)
-        runner = Runner.load(resolve(folder), config, None, jobs)
+        runner = load_runner(resolve(folder), config, None, jobs)
         latents = runner.denoise(jobs).latents
         print(HEADER)
         print_row("Text encoding and one guided step", lambda: runner.denoise(jobs))

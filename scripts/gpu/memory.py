@@ -31,7 +31,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.field_types import parse_size
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.loaders import pipeline_folder
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.distributed import model_weights
@@ -84,7 +84,7 @@ def count_videos(
             plans[plan.with_options(config.vae_tiling, config.fp8)] = []
     for plan, selected_by in plans.items():
         gpu.reset_peak_memory_stats()
-        runner = Runner.load(model, config, plan, jobs)
+        runner = load_runner(model, config, plan, jobs)
         if plan.offload == "model" and "transformer_2" in networks:
             # Without tensor data, every timestep reads as 0, so the first transformer never runs.
             runner.pipeline.register_modules(transformer=None)

@@ -19,6 +19,7 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.runner import Runner
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
 from demo_t2v.web.generation import GenerationTask
@@ -42,7 +43,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def runner(model: Path) -> Runner:
-    return Runner.load(resolve(str(model)), InferenceConfig(model=str(model), **SETTINGS))
+    return load_runner(resolve(str(model)), InferenceConfig(model=str(model), **SETTINGS))
 
 
 def read_audio(file: Path) -> tuple[NDArray[Any], int]:
@@ -285,7 +286,7 @@ def test_old_diffusers_is_rejected_before_downloading_weights(
 def test_distilled_model_keeps_its_schedule_with_cfg(tmp_path: Path) -> None:
     model = save_ltx2(tmp_path / "model", distilled=True)
     config = InferenceConfig(guidance_scale=2, num_frames=1, height=64, width=64)
-    runner = Runner.load(resolve(str(model)), config)
+    runner = load_runner(resolve(str(model)), config)
     runner.denoise([Job("1", "a dog", 0, 0)])
     expected = [1000, 993.75, 987.5, 981.25, 975, 909.375, 725, 421.875]
     assert runner.pipeline.scheduler.timesteps.tolist() == pytest.approx(expected)

@@ -14,8 +14,8 @@ from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import list_videos
+from demo_t2v.inference import model_loading
 from demo_t2v.inference.outputs import OutputFolder, read_manifest
-from demo_t2v.inference.runner import Runner
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers import in_process
@@ -38,7 +38,7 @@ def work(tmp_path, flat_folder):
 
 @pytest.fixture
 def loads():
-    with patch.object(Runner, "load", wraps=Runner.load) as load:
+    with patch.object(model_loading, "load_runner", wraps=model_loading.load_runner) as load:
         yield load
 
 

@@ -12,7 +12,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.inference.input_images import attach_image_metadata
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
@@ -80,7 +80,7 @@ def test_remote_runner_uses_local_image_copies(folder: Path) -> None:
     config = InferenceConfig(image="gone.png", num_frames=9, num_inference_steps=1)
     (job,) = make_jobs([("1", "a cat")], 1, 0, config)
     model = resolve(str(folder / "ltx"))
-    runner = Runner.load(model, config.model_copy(update={"height": 32, "width": 32}))
+    runner = load_runner(model, config.model_copy(update={"height": 32, "width": 32}))
     with pytest.raises(ConfigError, match=r"Cannot load the input image gone\.png: No such file"):
         runner.denoise([job])
     runner.images["gone.png"] = str(folder / "photos/wide.png")

@@ -10,8 +10,8 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.inference import model_loading
 from demo_t2v.inference.jobs import PromptRow, batch_by_resolution, make_jobs
-from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
 from demo_t2v.weights.resolve import resolve_for_config
@@ -54,7 +54,7 @@ def finish(work):
 
 def describe_plan(work):
     observer = Mock()
-    with patch.object(Runner, "load", side_effect=KeyError), pytest.raises(KeyError):
+    with patch.object(model_loading, "load_runner", side_effect=KeyError), pytest.raises(KeyError):
         work.run(observer)
     return observer.message.call_args.args
 
@@ -77,7 +77,7 @@ def test_flow_shift_follows_the_video_size(prepare, images, options, shift):
 
 def test_each_video_gets_the_flow_shift_that_it_has_alone(prepare):
     work = prepare("wide", "tall", height=720)
-    runner = Runner.load(work.model, work.config)
+    runner = model_loading.load_runner(work.model, work.config)
     shifts = []
 
     def record_shift(pipeline, *_args, **_options):

@@ -10,7 +10,7 @@ from diffusers import AutoencoderKLWan, WanTransformer3DModel
 
 from demo_t2v.cli import app
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference import placement, runner
+from demo_t2v.inference import model_loading, placement, runner
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.models.unet import DemoUNet
 from helpers import loras
@@ -33,7 +33,7 @@ def limit_memory(kind, method, fits):
 @pytest.fixture
 def move(monkeypatch):
     """A mock that records the offloading strategies which a GPU would try."""
-    monkeypatch.setattr(runner, "list_leaner_offloads", lambda *_: ["model", "group"])
+    monkeypatch.setattr(model_loading, "list_leaner_offloads", lambda *_: ["model", "group"])
     monkeypatch.setattr(placement, "move_to_device", Mock())
     return placement.move_to_device
 

@@ -22,8 +22,8 @@ from demo_t2v.core.errors import MotionTokenError, VideoError
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.outputs import read_manifest
-from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.motion_tokens import MAX_BYTES, MotionToken, encode_empty_prompt
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -241,7 +241,7 @@ def test_generate_command_loads_motion_tokens(file: Path, model: Path, tmp_path:
 def test_precomputed_embeddings_include_motion_tokens(file: Path, model: Path) -> None:
     config = load(InferenceConfig, None, ["device=cpu", f"motion_word={file}"])
     jobs = make_jobs([("1", "a car", "a fish <hop>"), ("2", "a car", "a fish falls")], 1, 0)
-    runner = Runner.load(resolve(str(model)), config, MemoryPlan(4, drop_text=True), jobs)
+    runner = load_runner(resolve(str(model)), config, MemoryPlan(4, drop_text=True), jobs)
     word, plain = (runner.prompt_embeds[job.text_inputs][0].motion for job in jobs)
     assert torch.equal(word, plain)
 

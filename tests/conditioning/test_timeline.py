@@ -14,8 +14,8 @@ from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.outputs import read_manifest
-from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.resolve import resolve
@@ -151,8 +151,8 @@ def test_precomputed_embeddings_keep_their_motion_prompts(tmp_path: Path, scale)
     )
     prompts = [("a", "a car"), ("b", "a pear", "it grows"), ("c", "a pear:1 + a fish:1", RAMP)]
     jobs = make_jobs(prompts, repeat=1, seed=1)
-    complete = Runner.load(model, config)
-    lean = Runner.load(model, config, MemoryPlan(16, drop_text=True), jobs)
+    complete = load_runner(model, config)
+    lean = load_runner(model, config, MemoryPlan(16, drop_text=True), jobs)
     expected = complete.denoise(jobs).latents
     control = complete.denoise(make_jobs([("a", "a car", RISES)], repeat=1, seed=1)).latents
     error = (lean.denoise(jobs).latents - expected).abs().max()

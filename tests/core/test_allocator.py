@@ -14,7 +14,7 @@ from demo_t2v.core import allocator, host_resources
 from demo_t2v.core.operating_system import HAS_GLIBC
 from demo_t2v.inference import placement
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
 from helpers.systems import needs_package
@@ -156,7 +156,7 @@ def test_memory_is_kept_only_for_batches_that_leave_room(flat_folder, monkeypatc
     kept = []
     monkeypatch.setattr(placement, "keep_freed_memory", lambda: kept.append(True))
     monkeypatch.setattr(placement, "stop_keeping_freed_memory", lambda: kept.append(False))
-    runner = Runner.plan_and_load(model, small)
+    runner = plan_and_load(model, small)
     for config in (small, large, small):  # as the web UI does with one loaded model
         replace(runner, config=config).denoise(make_jobs([("1", "a car")], 1, 0))
     assert kept == [True, False, True]

@@ -20,7 +20,7 @@ from demo_t2v.core.compiler import (
     warn_about_deepspeed_builds,
 )
 from demo_t2v.core.errors import ConfigError, UserError
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.loaders.lora.demo import add_lora
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.memory import MemoryPlan
@@ -116,7 +116,7 @@ def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr("demo_t2v.core.compiler.check_compiler", lambda _: None)
     config = InferenceConfig(compile=True)
     with pytest.raises(ConfigError, match="--compile cannot be used with CPU offloading"):
-        Runner.load(resolve(str(tiny_folder)), config, MemoryPlan(1, offload="model"))
+        load_runner(resolve(str(tiny_folder)), config, MemoryPlan(1, offload="model"))
 
 
 @pytest.mark.slow

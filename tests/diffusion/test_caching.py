@@ -14,7 +14,7 @@ from demo_t2v.config.inference import get_video_settings
 from demo_t2v.diffusion import caching
 from demo_t2v.diffusion.caching import CacheConfig, CacheName, CachingMixin, PassCache
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, GuidanceScale
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
@@ -177,7 +177,7 @@ def test_invalid_cache_configs_are_rejected() -> None:
 
 def test_inference_config_enables_the_cache(flat_folder: Path) -> None:
     config = InferenceConfig(cache="deep", device="cpu")
-    assert Runner.load(resolve(str(flat_folder)), config).pipeline.is_cache_enabled
+    assert load_runner(resolve(str(flat_folder)), config).pipeline.is_cache_enabled
     settings = get_video_settings(config)
     assert (settings["cache"], settings["cache_interval"]) == ("deep", 2)
     assert "cache_interval" not in get_video_settings(InferenceConfig())

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.inference import model_loading
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.offloading import enable_group_offload
@@ -63,7 +64,7 @@ def amplify_text_attention(folder: Path) -> Path:
 
 def load_runner(model: Path, **options: Any) -> Runner:
     config = InferenceConfig(model=str(model), device="cpu", **RECIPE | SIZE | options)
-    return Runner.load(resolve_for_config(config), config)
+    return model_loading.load_runner(resolve_for_config(config), config)
 
 
 def run(runner: Runner) -> NDArray[np.float32]:

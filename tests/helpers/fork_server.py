@@ -31,7 +31,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-IMPORTS = ("demo_t2v.cli", "demo_t2v.pipeline", "demo_t2v.inference.runner")
+IMPORTS = ("demo_t2v.cli", "demo_t2v.pipeline", "demo_t2v.inference.model_loading")
 IMPORTS += ("demo_t2v.training.trainer", "demo_t2v.evaluation.benchmark_run", "gradio")
 IMPORTS += ("demo_t2v.motion_pipelines", "peft", "torch.utils.tensorboard", "torch.distributed.run")
 PROGRAMS = {

@@ -11,8 +11,9 @@ import torch
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import CancelledError, Runner
+from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.sample_videos import PreviewGenerator
 from demo_t2v.training.trainer import train
@@ -27,7 +28,7 @@ SMALL = {"height": 16, "width": 16, "num_frames": 1, "num_inference_steps": 1, "
 def count_leftover_bytes(model: str, offload: str, layer: str, error: type[Exception]) -> int:
     """Return the VRAM that a batch leaves allocated if `layer` raises an error."""
     config = InferenceConfig(model=model, offload=offload, dtype="float32", **SMALL)
-    runner = Runner.plan_and_load(resolve(model), config)
+    runner = plan_and_load(resolve(model), config)
     failures = []
 
     def fail(*_: Any) -> None:
@@ -47,7 +48,7 @@ def count_leftover_bytes(model: str, offload: str, layer: str, error: type[Excep
 def list_attempted_sizes(model: str, layer: str) -> list[int]:
     """List the batch sizes that reach `layer`, which fits one frame, in two batches of two."""
     config = InferenceConfig(model=model, dtype="float32", **SMALL)
-    runner = Runner.plan_and_load(resolve(model), config)
+    runner = plan_and_load(resolve(model), config)
     sizes = []
 
     def limit(_layer: Any, inputs: Any) -> None:

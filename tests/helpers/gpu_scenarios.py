@@ -25,6 +25,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.lora_config import write_lora_config
@@ -47,7 +48,7 @@ JOBS = make_jobs([("1", "a dog")], 1, 0)
 
 def load(model: Any, frames: int = 5, jobs: Any = JOBS, **options: Any) -> Runner:
     config = InferenceConfig(model=str(model), num_frames=frames, **SMALL | options)
-    return Runner.plan_and_load(resolve(config.model), config, jobs)
+    return plan_and_load(resolve(config.model), config, jobs)
 
 
 def select_plan(name: str, free: float, total: int) -> str:

@@ -32,7 +32,7 @@ from safetensors.torch import save_file
 
 from demo_t2v.conditioning.blend import Blend
 from demo_t2v.data.video import writing
-from demo_t2v.inference import runner
+from demo_t2v.inference import model_loading, runner
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.loaders.base_model import build_base_model_metadata
 from demo_t2v.loaders.built_in import BUILT_IN
@@ -219,13 +219,19 @@ class StubbedCli:
         stub(model.ModelInfo, "load", load_once)
         stub(DemoPipeline, "__call__", denoise)
         stub(runner.Runner, "decode", lambda _, latents: latents)
-        stub(runner, "load_demo_loras", lambda pipe, loras: pipe.weights.update(loras=repr(loras)))
-        stub(runner, "MAX_PENDING_BATCHES", 0)  # or an interruption would race with the next batch
+        stub(
+            model_loading,
+            "load_demo_loras",
+            lambda pipe, loras: pipe.weights.update(loras=repr(loras)),
+        )
+        stub(
+            model_loading, "MAX_PENDING_BATCHES", 0
+        )  # or an interruption would race with the next batch
         # The remaining stubs only save time.
         stub(model, "compute_fingerprint", lambda folder, base=None, *_: fingerprint(folder, base))
         stub(memory, "_read_tensor_sizes", cache(memory._read_tensor_sizes))
-        stub(runner, "plan_jobs", lambda _model, config, *_: (config, memory.MemoryPlan(16)))
-        stub(runner, "check_ram", lambda *_: None)
+        stub(model_loading, "plan_jobs", lambda _model, config, *_: (config, memory.MemoryPlan(16)))
+        stub(model_loading, "check_ram", lambda *_: None)
         stub(runner.Runner, "device", "cpu")
         stub(runner.Runner, "dtype", "float32")
 

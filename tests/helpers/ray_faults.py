@@ -12,6 +12,7 @@ import warnings
 from pathlib import Path
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.inference import model_loading, result_writing
 from demo_t2v.inference.backends import ray_data
 from demo_t2v.inference.backends.ray_data import GenerationActor
 from demo_t2v.inference.runner import Runner
@@ -21,15 +22,16 @@ MANY_DEATHS = 6
 
 
 def _before(method):
-    """Call the decorated function with the arguments of each call of a `Runner` method."""
-    original = getattr(Runner, method)
+    """Call the decorated function with the arguments of each call of a step of generation."""
+    owner = {"plan_and_load": model_loading, "write_result": result_writing}.get(method, Runner)
+    original = getattr(owner, method)
 
     def install(fault):
         def call(*arguments, **options):
             fault(*arguments)
             return original(*arguments, **options)
 
-        setattr(Runner, method, staticmethod(call) if method == "plan_and_load" else call)
+        setattr(owner, method, call)
 
     return install
 
@@ -91,7 +93,7 @@ def fail_second_write():
     class QuotaError(OSError):  # a local class cannot be pickled
         pass
 
-    @_before("write")
+    @_before("write_result")
     def fail(*_):
         if _tally("writes") == 2:
             raise QuotaError(errno.ENOSPC, "The bucket is full")
@@ -171,7 +173,7 @@ def fail_to_load_next_to_a_broken_node():
 
 def die_before_returning_videos():
     """Die after writing the first video, and after finishing the last batch. Retries differ."""
-    write, call = Runner.write, GenerationActor.__call__
+    write, call = result_writing.write_result, GenerationActor.__call__
 
     def write_and_die(runner, result, *arguments, **options):
         result.frames[...] ^= 16 * _count("deaths")
@@ -186,7 +188,7 @@ def die_before_returning_videos():
             _die()
         return results
 
-    Runner.write, GenerationActor.__call__ = write_and_die, call_and_die
+    result_writing.write_result, GenerationActor.__call__ = write_and_die, call_and_die
 
 
 def describe_environment():

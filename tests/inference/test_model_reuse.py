@@ -7,7 +7,7 @@ import pytest
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference import model_loading
 from demo_t2v.weights.resolve import resolve_for_config
 from helpers import loras
 from helpers.backbone_runs import RECIPE, SIZE, run, save_wan, wide_transformer
@@ -30,7 +30,7 @@ def root(tmp_path_factory):
 def load(family, loaded=None, **options):
     sizes = RECIPE | SIZE if family == "wan" else {"num_frames": 2, "num_inference_steps": 3}
     config = InferenceConfig(model="model", device="cpu", **sizes | options)
-    return Runner.plan_and_load(resolve_for_config(config), config, loaded=loaded)
+    return model_loading.plan_and_load(resolve_for_config(config), config, loaded=loaded)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_reused_model_equals_a_fresh_one(root, family, offload, monkeypatch):
     expected = [run(load(family, offload=offload, **options)) for options in changes]
     assert len({video.tobytes() for video in expected}) == len(changes)
     loaded = {}
-    with patch.object(Runner, "load", wraps=Runner.load) as loads:
+    with patch.object(model_loading, "load_runner", wraps=model_loading.load_runner) as loads:
         for options, video in zip(changes, expected, strict=True):
             assert np.array_equal(run(load(family, loaded, offload=offload, **options)), video)
     assert loads.call_count == 1

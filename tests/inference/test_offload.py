@@ -16,7 +16,7 @@ from torch import nn
 from demo_t2v.backbones.activations import DENOISING_COMPONENTS, TEXT_COMPONENTS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.resolve import load_pipeline, resolve
@@ -46,10 +46,10 @@ def test_dropping_text_encoders_is_bit_exact(flat_folder: Path, scale: float) ->
     )
     jobs = make_jobs([("a", "a car falls"), ("b", "a fish"), ("c", "a pear")], repeat=1, seed=1)
     model = resolve(str(flat_folder))
-    complete = Runner.load(model, config)
+    complete = load_runner(model, config)
     assert complete.prompt_embeds == {}
     assert isinstance(complete.pipeline.scheduler, DPMSolverMultistepScheduler)
-    lean = Runner.load(model, config, MemoryPlan(16, drop_text=True), jobs)
+    lean = load_runner(model, config, MemoryPlan(16, drop_text=True), jobs)
     assert [getattr(lean.pipeline, name) for name in TEXT_COMPONENTS] == [None, None]
     assert [video.job for video in lean.generate_videos(jobs)] == jobs
     for batch in (jobs[:2], jobs[2:]):

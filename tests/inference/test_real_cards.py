@@ -9,8 +9,8 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner, plan_and_load
 from demo_t2v.inference.placement import plan_jobs
-from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
 from demo_t2v.training import lora_config
 from demo_t2v.weights import memory
@@ -153,7 +153,7 @@ def test_workload_with_a_shared_cache_plans_for_reuse(flat_folder, tmp_path):
     for loaded in (None, {}):
         work = Workload.prepare(config, make_jobs([("1", "a car")], 1, 0), loaded=loaded)
         with (
-            patch("demo_t2v.inference.runner.plan_jobs", side_effect=KeyError) as planner,
+            patch("demo_t2v.inference.model_loading.plan_jobs", side_effect=KeyError) as planner,
             pytest.raises(KeyError),
         ):
             work.run(None)
@@ -167,11 +167,11 @@ def test_split_batch_gives_the_same_videos(tmp_path):
     networks = memory.collect_component_infos(model)
     request = memory.build_batch_spec(model, config, 2)
     limit = memory.estimate_peak_memory(networks, request, memory.MemoryPlan(1, True), "cpu")
-    runner = Runner.plan_and_load(model, config.model_copy(update={"max_memory": limit}), jobs)
+    runner = plan_and_load(model, config.model_copy(update={"max_memory": limit}), jobs)
     steps = []
     videos = runner.run([jobs], lambda video: video, steps.append)
     assert steps == [2, 2]
     assert np.abs(videos[0].frames.astype(int) - videos[2].frames).max() > 2
-    for video, whole in zip(videos, Runner.load(model, config).generate_videos(jobs), strict=True):
+    for video, whole in zip(videos, load_runner(model, config).generate_videos(jobs), strict=True):
         assert video.job == whole.job
         assert np.abs(video.frames.astype(int) - whole.frames).max() <= 1

@@ -19,6 +19,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import is_thread_safe
 from demo_t2v.core.errors import ConfigError, is_out_of_memory
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
     Job,
@@ -27,8 +28,9 @@ from demo_t2v.inference.jobs import (
     make_jobs,
     split_batches,
 )
+from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.prompt_embeds import encode_prompts
-from demo_t2v.inference.runner import CancelledError, Runner, StepState
+from demo_t2v.inference.runner import Runner, StepState
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.importer import make_modelscope_scheduler
 from demo_t2v.weights.resolve import resolve
@@ -248,7 +250,7 @@ def test_memory_limit_and_mps_disable_overlap(flat_folder, monkeypatch, limit, d
     is_safe = is_thread_safe(torch.device(device))
     monkeypatch.setattr("demo_t2v.inference.runner.is_thread_safe", lambda _: is_safe)
     config = CONFIG.model_copy(update={"max_memory": limit})
-    runner = Runner.load(resolve(str(flat_folder)), config)
+    runner = load_runner(resolve(str(flat_folder)), config)
     meeting, calls, met = threading.Barrier(2), list[str](), list[str]()
 
     def call(name: str) -> None:

@@ -15,6 +15,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.model_loading import load_runner, plan_and_load
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.memory import MemoryPlan
@@ -189,9 +190,9 @@ def test_loras_apply_if_the_text_encoders_are_dropped(
     config = InferenceConfig(device="cpu", guidance_scale=1, negative_prompt="snow", **options)
     model = resolve(str(folder / "model"))
     warn_once.cache_clear()
-    lean = Runner.load(model, config, MemoryPlan(1, drop_text=True), JOBS).denoise(JOBS)
+    lean = load_runner(model, config, MemoryPlan(1, drop_text=True), JOBS).denoise(JOBS)
     assert "negative prompt has no effect" in caplog.text
-    assert torch.equal(lean.latents, Runner.load(model, config).denoise(JOBS).latents)
+    assert torch.equal(lean.latents, load_runner(model, config).denoise(JOBS).latents)
 
 
 def test_cached_model_is_reloaded_if_its_lora_changes(
@@ -203,7 +204,7 @@ def test_cached_model_is_reloaded_if_its_lora_changes(
     pipelines = []
     for name in ("other", "other", "lora"):
         shutil.copytree(folder / name, tmp_path, dirs_exist_ok=True)
-        pipelines.append(Runner.plan_and_load(model, config, JOBS, loaded=loaded).pipeline)
+        pipelines.append(plan_and_load(model, config, JOBS, loaded=loaded).pipeline)
     assert pipelines[1] is pipelines[0]
     assert not differ(denoise(pipelines[2]), expected)
 

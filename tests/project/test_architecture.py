@@ -78,7 +78,7 @@ def test_errors_for_bad_input_share_one_base():
     ("code", "needed", "unwanted"),
     [
         (HELP, "typer", HEAVY),
-        ("import demo_t2v.inference.runner, demo_t2v.pipeline", "diffusers", OPTIONAL),
+        ("import demo_t2v.inference.model_loading, demo_t2v.pipeline", "diffusers", OPTIONAL),
         (SYNTHETIC, "numpy", {"torch"}),
         ("import demo_t2v.backbones.specs", "demo_t2v.backbones.specs", {"torch"}),
         ("import demo_t2v.losses.motion", "torch", {"diffusers", "transformers"}),

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from demo_t2v.core.shell import split_command
+from demo_t2v.inference import model_loading
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.pipeline import DemoPipeline
@@ -60,7 +61,7 @@ class Journey:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
         self.log = caplog
         export = DenoiserTask.export
-        load = Runner.load
+        load = model_loading.load_runner
 
         def record_trained(task: DenoiserTask, folder: Path) -> None:
             export(task, folder)
@@ -74,7 +75,7 @@ class Journey:
             return runner
 
         monkeypatch.setattr(DenoiserTask, "export", record_trained)
-        monkeypatch.setattr(Runner, "load", record_loaded)
+        monkeypatch.setattr(model_loading, "load_runner", record_loaded)
 
     def run(self, command: str, code: int = 0) -> str:
         self.log.clear()

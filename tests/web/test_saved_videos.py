@@ -14,7 +14,6 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.outputs import MANIFEST, OutputFolder
-from demo_t2v.inference.runner import Runner
 from demo_t2v.web import server
 from demo_t2v.web.history import HISTORY_LENGTH
 from demo_t2v.web.request import TABS
@@ -184,7 +183,7 @@ def test_a_video_that_cannot_be_saved_is_still_shown(
     else:
         owner, name, code = {
             "read-only": (OutputFolder, "prepare", errno.EROFS),
-            "full": (Runner, "write", errno.ENOSPC),
+            "full": (OutputFolder, "write", errno.ENOSPC),
             "full manifest": (OutputFolder, "append_record", errno.ENOSPC),
         }[fault]
         monkeypatch.setattr(owner, name, Mock(side_effect=OSError(code, "Refused", str(out))))

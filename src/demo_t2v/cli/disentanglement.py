@@ -99,7 +99,7 @@ def disentanglement(
         save_variants,
     )
     from demo_t2v.evaluation.synthetic.scoring import resolve_scoring_config
-    from demo_t2v.inference.runner import Runner
+    from demo_t2v.inference.model_loading import plan_and_load
     from demo_t2v.synthetic.dataset import find_model_dataset
 
     if out is not None:
@@ -114,7 +114,7 @@ def disentanglement(
         with progress_bar("videos", num_grids * contents * motions) as bar:
             for name, model in models.items():
                 with prefix_errors(name):
-                    runner = Runner.plan_and_load(model, resolved[name])
+                    runner = plan_and_load(model, resolved[name])
                     dataset = find_model_dataset(model.folder)
                     grids = measure_disentanglement(
                         runner,

@@ -90,14 +90,14 @@ def explain(
     check_speed([job], model)
 
     with progress_bar("loading the model", None):
-        from demo_t2v.inference.runner import Runner
+        from demo_t2v.inference.model_loading import plan_and_load
         from demo_t2v.visualization import explanation
 
         check_png_path("--out", out or _DEFAULT_OUT)
         explanation.check_explainable(model, config, job, against, video is not None)
         warn_about_size(model, config, jobs=[job])
         frames = None if video is None else explanation.read_clip(video, config)
-        runner = Runner.plan_and_load(model, config)
+        runner = plan_and_load(model, config)
     if frames is None:
         with progress_bar("steps", 2 * config.num_inference_steps) as bar:
             result = explanation.explain_prompt(runner, job, against, bar.advance)

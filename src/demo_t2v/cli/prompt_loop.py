@@ -56,7 +56,9 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
         import_module("readline")
     typer.echo("Enter a prompt, optionally followed by options, such as: a dog runs --seed 3")
     typer.echo("Options carry over to later prompts. Enter `help`, or an empty line to quit.")
-    import_thread = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
+    import_thread = Thread(
+        target=import_module, args=("demo_t2v.inference.model_loading",), daemon=True
+    )
     import_thread.start()  # import torch while the user types
     initial, code = settings, 0
     loaded: dict[str, Runner] = {}

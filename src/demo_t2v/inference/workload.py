@@ -220,10 +220,10 @@ class Workload:
     def load_model(self) -> None:
         """Load the model into `loaded`. Raises UserError if it refuses the settings or prompts."""
         check_video_fits(self.model, self.config)
-        from demo_t2v.inference.runner import Runner
+        from demo_t2v.inference.model_loading import plan_and_load
 
         with report_phase("loading the model"):
-            Runner.plan_and_load(
+            plan_and_load(
                 self.model, self.config, self.missing, lambda _: None, self.loaded, self.will_reuse
             )
 
@@ -286,11 +286,13 @@ class Workload:
     def _run_here(self, observer: GenerationObserver) -> None:
         with report_phase("loading the model"):
             runner = self._load(observer)
+            from demo_t2v.inference.result_writing import write_result  # imports torch
+
         if self.plan.replaced or self.plan.marker:  # only now, as the model might not have loaded
             self.coordinator.run_on_main(self._set_videos_aside)
 
         def finish(result: GeneratedVideo | JobFailure) -> None:
-            self._record_outcome(observer, *runner.write(result, self.folder, self.plan))
+            self._record_outcome(observer, *write_result(runner, result, self.folder, self.plan))
 
         runner.run(self._iter_batches(runner, observer), finish, partial(self._add_steps, observer))
 
@@ -342,14 +344,14 @@ class Workload:
     def _load(self, observer: GenerationObserver) -> Runner:
         """Load the model according to its memory plan, or shard it with DeepSpeed."""
         check_video_fits(self.model, self.config)  # also if the model is already loaded
-        from demo_t2v.inference.runner import Runner
+        from demo_t2v.inference.model_loading import plan_and_load
 
         def notify(line: str) -> None:
             if line and self.coordinator.is_main:
                 observer.message(line)
 
         notify(_describe_cpu_fallback(self.config))
-        runner = Runner.plan_and_load(
+        runner = plan_and_load(
             self.model, self.config, self.missing, notify, self.loaded, self.will_reuse
         )
         if self.config.deepspeed_config is None:

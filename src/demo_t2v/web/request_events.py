@@ -16,7 +16,7 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.runner import CancelledError
+from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.web.examples import ShownExample
 from demo_t2v.web.form_events import FormEvents, open_tab, shorten_inputs
 from demo_t2v.web.guard import get_refusal, has_progress_stream

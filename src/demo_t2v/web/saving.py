@@ -19,6 +19,7 @@ from demo_t2v.inference.jobs import GeneratedVideo, Job
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import plan_videos
 from demo_t2v.inference.request import resolve_request
+from demo_t2v.inference.result_writing import write_result
 from demo_t2v.inference.runner import Runner
 from demo_t2v.web.served_model import ServedModel
 
@@ -93,7 +94,7 @@ class VideoSaver:
             self.folder.prepare(plan.shared["settings"])
             for index, (job, video) in enumerate(zip(request.jobs, videos, strict=True)):
                 # Write it even if the plan keeps a file, which may be an earlier release's video.
-                outcome, record = runner.write(replace(video, job=job), self.folder, plan)
+                outcome, record = write_result(runner, replace(video, job=job), self.folder, plan)
                 if outcome == "made":
                     name = record["file"]
                     stored = self.folder.read_records(name).get(name, {})

@@ -25,8 +25,8 @@ from demo_t2v.core.errors import (
     is_out_of_memory,
     summarize_error,
 )
+from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.inference.jobs import PrecisionOverflowError
-from demo_t2v.inference.runner import CancelledError
 from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate

@@ -30,7 +30,7 @@ from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric, resolve_
 from demo_t2v.evaluation.synthetic.toy_prompts import list_toy_prompts
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.weights.content_hash import compute_content_hash
@@ -101,7 +101,7 @@ def evaluate(
     subjects = []
     for role, info in resolved.items():
         content_hash = compute_content_hash(info) if role == "model" and info.is_demo else None
-        runner = Runner.plan_and_load(info, configs[role], jobs)
+        runner = plan_and_load(info, configs[role], jobs)
         videos = (
             VideoSource(video.job.id, video.frames, video.job.prompt, fps=configs[role].fps)
             for video in runner.generate_videos(jobs)

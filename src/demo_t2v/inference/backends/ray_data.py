@@ -96,13 +96,14 @@ class GenerationActor:
                     f"Node {socket.gethostname()} cannot access the output folder "
                     f"{self.folder.get_display_path('').rstrip('/')}. {_SHARING_ADVICE}"
                 )
-            from demo_t2v.inference.runner import Runner  # importing torch can fail or crash too
+            # Importing torch can fail or crash too.
+            from demo_t2v.inference.model_loading import plan_and_load
 
             own = typed if make_paths_absolute(typed) == config else config
             model = resolve_for_config(own)
             WarningCollector(self.rows)  # the driver has shown the earlier warnings
             warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
-            self.runner = Runner.plan_and_load(model, own, plan.missing)
+            self.runner = plan_and_load(model, own, plan.missing)
             self.folder.prepare(plan.shared["settings"])
 
         self._attempt(load, "loading the model")
@@ -140,12 +141,14 @@ class GenerationActor:
     def _generate(self, batch: Sequence[Job]) -> None:
         import ray
 
+        from demo_t2v.inference.result_writing import write_result
+
         with TemporaryDirectory() as folder:
             for index, image in enumerate({job.image for job in batch if job.image}):
                 copy = Path(folder) / f"{index}{Path(image).suffix}"
                 copy.write_bytes(ray.get(self.images[image]))
                 self.runner.images[image] = str(copy)
-            write = partial(self.runner.write, folder=self.folder, plan=self.plan)
+            write = partial(write_result, self.runner, folder=self.folder, plan=self.plan)
             self.runner.run([batch], lambda result: self.rows.append(write(result)))
 
     def _attempt(self, work: Callable[[], None], task: str, batch: int | None = None) -> None:

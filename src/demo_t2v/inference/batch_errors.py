@@ -1,0 +1,54 @@
+"""Classify the errors of a batch: whether to retry it, skip it or end the run."""
+
+from __future__ import annotations
+
+import traceback
+from typing import Final
+
+import torch
+
+from demo_t2v.core.devices import (
+    as_device_error,
+)
+from demo_t2v.core.errors import is_out_of_memory
+
+
+class CancelledError(Exception):
+    """Raised by a callback to stop the run immediately, without decoding."""
+
+
+# These errors end the run, unless `can_retry_with_smaller_batch` returns True.
+_FATAL: Final = (OSError, CancelledError, torch.AcceleratorError)
+_KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
+"""CUDA's error message for a kernel launch with too many blocks."""
+DECODING_NOTE: Final = "The error occurred while decoding, after the last denoising step."
+
+
+def failed_while_decoding(error: Exception) -> bool:
+    """Return True if a pipeline raised `error` after its last denoising step."""
+    return DECODING_NOTE in getattr(error, "__notes__", ())
+
+
+def can_retry_with_smaller_batch(error: Exception) -> bool:
+    """Return True if the device is still usable after `error` and a smaller batch may succeed."""
+    if not is_out_of_memory(error) and _KERNEL_LAUNCH_ERROR not in str(error):
+        return False
+    try:  # some errors leave the device unusable
+        if torch.accelerator.is_available():
+            torch.accelerator.synchronize()
+    except RuntimeError:
+        return False
+    return True
+
+
+def is_fatal(error: Exception) -> bool:
+    """Return True if `error` should end the run, because later batches would also fail."""
+    return as_device_error(error) is not None or (
+        isinstance(error, _FATAL) and not can_retry_with_smaller_batch(error)
+    )
+
+
+def detach_traceback(error: Exception) -> Exception:
+    """Replace an error's traceback with a text note so that the batch's tensors can be freed."""
+    error.add_note("".join(traceback.format_tb(error.__traceback__)).rstrip())
+    return error.with_traceback(None)
