@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, patch
 
+import numpy as np
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
@@ -200,6 +201,17 @@ def test_moved_rows_of_one_prompt_keep_their_own_motions(cli, folder):
     assert list_inputs(folder, "num_inference_steps") == ["3"] * 3
 
 
+def test_a_moved_row_keeps_its_video_if_only_its_line_breaks_changed(tmp_path):
+    def make_job(name, negative):
+        row = PromptRow((name, "a dog"), negative_prompt=negative, is_numbered=True)
+        return make_row_jobs([row], InferenceConfig())[0]
+
+    folder = FolderWriter(tmp_path, "sprites", {"fps": 8, "format": "mp4"}, "12ab")
+    folder.save(make_job("1", "dark\r\nblurry"), np.zeros((2, 32, 32, 3), np.uint8))
+    assert folder.find_missing_jobs([make_job("2", "dark\nblurry")]) == []
+    assert folder.find_missing_jobs([make_job("2", "dark")])
+
+
 @pytest.mark.parametrize("column", ["id", "motion", "seed", "motion with one seed"])
 def test_planning_many_rows_of_one_prompt_takes_linear_work(tmp_path, column):
     def make_row(position, value):
@@ -276,11 +288,9 @@ def test_a_name_keeps_the_sign_of_a_strength(cli, folder):
 
 
 def test_an_edited_alpha_is_a_changed_setting(cli, folder):
-    shutil.copy(cli.root / "a.safetensors", folder)
-    command, config = (
-        generate("a dog", lora="a.safetensors", out="outputs"),
-        folder / "adapter_config.json",
-    )
+    shutil.copy(cli.root / "a.safetensors", folder / "adapter_model.safetensors")
+    command = generate("a dog", lora="adapter_model.safetensors", out="outputs")
+    config = folder / "adapter_config.json"
     config.write_text('{"r": 2, "lora_alpha": 2}')
     run(cli, folder, command)
     config.write_text('{"lora_alpha": 2.0, "r": 2, "revision": null}')
@@ -288,6 +298,19 @@ def test_an_edited_alpha_is_a_changed_setting(cli, folder):
     config.write_text('{"r": 2, "lora_alpha": 16}')
     run(cli, folder, command, code=2)
     make_old(folder)  # these records do not say which alpha was used
+    assert run(cli, folder, command) == []
+
+
+def test_the_config_of_another_lora_is_not_a_setting(cli, folder):
+    shutil.copy(cli.root / "a.safetensors", folder)
+    command = generate("a dog", lora="a.safetensors", out="outputs")
+    run(cli, folder, command)
+    (folder / "adapter_config.json").write_text('{"r": 2, "lora_alpha": 16}')
+    assert run(cli, folder, command) == []
+    (record,) = read_manifest(folder / "outputs").values()
+    settings = record["settings"] | {"lora_scaling": "0123456789abcdef"}  # 0.29 hashed the config
+    old_record = record | {"version": 4, "settings": settings}
+    (folder / "outputs" / MANIFEST).write_text(json.dumps(old_record) + "\n")
     assert run(cli, folder, command) == []
 
 

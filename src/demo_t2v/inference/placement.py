@@ -19,10 +19,9 @@ from demo_t2v.core.errors import ModelError, is_out_of_memory
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
 from demo_t2v.loaders.fingerprint import hash_file
-from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.lora.files import find_lora_file, find_peft_config
 from demo_t2v.loaders.motion_tokens import find_motion_token_file
 from demo_t2v.loaders.offloading import disable_offload
-from demo_t2v.loaders.sources import PEFT_CONFIG
 from demo_t2v.weights import memory
 from demo_t2v.weights.loading import move_to_device
 from demo_t2v.weights.memory import MemoryPlan
@@ -171,11 +170,13 @@ def identify_loaded_model(model: ModelInfo, config: InferenceConfig, plan: Memor
 
 def identify_loras(config: InferenceConfig) -> list[object]:
     """Identify the requested LoRAs by their options and the contents of their files."""
-    files = (find_lora_file(lora.source) for lora in config.loras)
-    return [
-        [*vars(lora).values(), _hash_files([file, file.with_name(PEFT_CONFIG)])]
-        for lora, file in zip(config.loras, files, strict=True)
-    ]
+    identities: list[object] = []
+    for lora in config.loras:
+        file = find_lora_file(lora.source)
+        peft_config = find_peft_config(file)
+        files = [file, peft_config] if peft_config else [file]
+        identities.append([*vars(lora).values(), _hash_files(files)])
+    return identities
 
 
 def _hash_files(files: Iterable[Path]) -> list[str]:

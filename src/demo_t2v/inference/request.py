@@ -33,7 +33,6 @@ from demo_t2v.inference.records import (
 from demo_t2v.inference.synthetic.default_model import get_built_in_model_option
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
 from demo_t2v.loaders.fingerprint import hash_file
-from demo_t2v.loaders.sources import PEFT_CONFIG
 from demo_t2v.synthetic.prompts.prompt_parser import parse_prompt
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.resolve import resolve, resolve_for_config
@@ -153,20 +152,20 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
         settings[f"{name}_hash"] = hash_file(file.path)[:16]
     if config.lora is None:
         return settings
-    from demo_t2v.loaders.lora.files import find_lora_file  # imports diffusers
+    from demo_t2v.loaders.lora.files import find_lora_file, find_peft_config  # imports torch
 
     files = [lora.file for lora in model.loras]
     files = files or [find_lora_file(lora.source) for lora in config.loras]
-    scaling = json.dumps([_read_lora_scaling(file) for file in files], sort_keys=True)
-    settings[LORA_SCALING] = compute_short_hash(scaling)
+    scaling = [_read_lora_scaling(find_peft_config(file)) for file in files]
+    settings[LORA_SCALING] = compute_short_hash(json.dumps(scaling, sort_keys=True))
     return settings | {"lora_hash": " ".join(hash_file(file)[:16] for file in files)}
 
 
-def _read_lora_scaling(file: Path) -> dict[str, Any]:
+def _read_lora_scaling(peft_config: Path | None) -> dict[str, Any]:
     """Read the ranks and alphas that a LoRA stores outside its weight file."""
-    for folder in file.absolute().parents[:2]:
+    if peft_config is not None:
         with suppress(OSError, ValueError, AttributeError):  # the loader reports an invalid file
-            config = json.loads((folder / PEFT_CONFIG).read_bytes(), parse_int=float)
+            config = json.loads(peft_config.read_bytes(), parse_int=float)
             return {key: config[key] for key in _SCALING_KEYS if config.get(key)}
     return {}
 

@@ -27,6 +27,7 @@ from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.records import (
     DEMO_FAMILY,
     ENCODING,
+    LORA_SCALING,
     OTHER_FAMILY,
     SUBSTITUTES,
     VideoRecord,
@@ -177,6 +178,12 @@ def is_former_result(
         former.add("flow_shift")
     if record.get("version", 0) < 5 and request.model.checkpoint_defaults:
         former |= _find_unrecognized_defaults(record, request)
+    if (
+        record.get("version", 0) < 5
+        and LORA_SCALING in differences
+        and _lacks_peft_configs(request)
+    ):
+        former.add(LORA_SCALING)  # it used to cover any config near the LoRA, even an unused one
     former -= {key for key, value in request.given if value is not None and key != "model"}
     if request.model.folder != BUILT_IN[DEFAULT_MODEL]:
         former.discard("model")
@@ -190,6 +197,13 @@ def is_former_result(
             former |= {"model", "speed_calibration"}
             differences = find_differences(get_effective_settings(record), settings)
     return former.issuperset(differences)
+
+
+def _lacks_peft_configs(request: Request) -> bool:
+    """Return True if none of the request's LoRAs gets its alpha from an `adapter_config.json`."""
+    from demo_t2v.loaders.lora.files import find_lora_file, find_peft_config  # imports torch
+
+    return not any(find_peft_config(find_lora_file(lora.source)) for lora in request.config.loras)
 
 
 def _find_unrecognized_defaults(record: VideoRecord, request: Request) -> set[str]:

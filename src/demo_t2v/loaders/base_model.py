@@ -24,11 +24,12 @@ from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.messages import inform
-from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder
+from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.loaders.adapted import get_base_model_folder
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 from demo_t2v.loaders.fingerprint import fingerprint_weights
+from demo_t2v.loaders.lora_names import LORA_FILE_NAMES
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.training_runs import has_source_weights
@@ -41,7 +42,7 @@ NAME_FILE: Final = "built_in.txt"
 """The file that records the model name in a cached, self-contained copy of a built-in model."""
 
 _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
-_FILE_NAMES: Final = (LORA_WEIGHTS, "adapter_model.safetensors", MOTION_TOKEN_WEIGHTS)
+_FILE_NAMES: Final = (*LORA_FILE_NAMES, MOTION_TOKEN_WEIGHTS)
 _HUB_SNAPSHOT: Final = re.compile(r"/models--(?P<owner>[^/]+?)--(?P<name>[^/]+)/snapshots/[^/]+$")
 _log = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
+from demo_t2v.loaders.lora_names import list_peft_config_paths
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.training_runs import (
     check_run_output_exists,
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
 
 OFFICIAL_REPOSITORIES: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
 """The Hub repositories of the official weights: the base model and DEMO."""
-PEFT_CONFIG: Final = "adapter_config.json"
-"""The name of the config file that accompanies a peft LoRA and stores its alpha."""
 HUB_ID: Final = re.compile(
     r"(?!(models|datasets|spaces|runs|outputs)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII
 )
@@ -231,8 +230,8 @@ def _download_file(
         if (file := choose_from(repository.files)) is None:
             raise RepositoryError
         chosen.append(file)
-        config = str(PurePosixPath(file).with_name(PEFT_CONFIG))
-        return [file, config] if config in repository.files else [file]
+        configs = map(str, list_peft_config_paths(PurePosixPath(file)))
+        return [file, *(config for config in configs if config in repository.files)]
 
     def find_cached(folder: Path) -> str | None:
         files = filter(Path.is_file, folder.rglob("*"))

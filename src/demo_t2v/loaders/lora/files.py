@@ -12,7 +12,7 @@ import re
 import warnings
 import zipfile
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -33,14 +33,18 @@ from demo_t2v.core.weight_files import (
     check_legacy_format,
     read_safetensors_header,
 )
+from demo_t2v.loaders.lora_names import (
+    LORA_FILE_NAMES,
+    PEFT_CONFIG,
+    PEFT_WEIGHTS,
+    list_peft_config_paths,
+)
 from demo_t2v.loaders.readers import FP8_METADATA_KEYS
-from demo_t2v.loaders.sources import PEFT_CONFIG, find_file
+from demo_t2v.loaders.sources import find_file
 from demo_t2v.models.state_dicts import select_component
 
 METADATA: Final = "lora_adapter_metadata"
 """The metadata key under which diffusers stores the peft settings."""
-_FALLBACK_FILE_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
-_PYTORCH_FILE_NAMES: Final = ("pytorch_lora_weights.bin", "adapter_model.bin")
 _PYTORCH_SUFFIXES: Final = (".bin", ".ckpt", ".pt", ".pth")
 _LORA_KEY: Final = re.compile(r"lora[._](A|B|down|up)\b")
 _COMPILED: Final = re.compile(r"_orig_mod[._]")
@@ -102,7 +106,7 @@ def find_lora_file(
     if path.is_file() and is_checkpoint(path):  # its own weights are not in a LoRA format
         source = path = path.parent
     if weight_name == LORA_WEIGHTS:
-        names += (*_FALLBACK_FILE_NAMES, f"unet/{LORA_WEIGHTS}", *_PYTORCH_FILE_NAMES)
+        names = list(LORA_FILE_NAMES)
         suffixes = () if is_checkpoint(path) else (".safetensors",)
     try:
         return find_file(
@@ -126,8 +130,10 @@ def find_lora_file(
 def is_lora(path: Path) -> bool:
     """Return True if `path` is a LoRA file, or a folder that holds a LoRA rather than a model."""
     if not path.is_dir():
-        return path.name in _FALLBACK_FILE_NAMES or _may_be_lora_file(path)
-    has_standard_name = any((path / n).is_file() for n in (LORA_WEIGHTS, *_FALLBACK_FILE_NAMES))
+        if path.suffix == ".safetensors":
+            return _may_be_lora_file(path)
+        return path.name in LORA_FILE_NAMES
+    has_standard_name = any((path / name).is_file() for name in LORA_FILE_NAMES)
     is_model = (path / MODEL_INDEX).is_file()
     files = () if is_checkpoint(path) else path.glob("[!.]*.safetensors")
     return not is_model and (has_standard_name or any(map(_may_be_lora_file, files)))
@@ -154,7 +160,8 @@ def read_lora(source: str | Path | Mapping[str, Tensor], **options: Any) -> Lora
     if not isinstance(stored, Mapping):
         file = find_lora_file(stored, **options)
         label, (stored, metadata) = str(file), _read_tensors(file)
-        settings = _read_header_settings(file, metadata) or _read_peft_settings(file, stored)
+        config = _select_peft_config(file, stored.keys(), metadata)
+        settings = _read_peft_settings(config) if config else _read_header_settings(file, metadata)
         _check_alphas(file, settings)
         has_alphas = settings or any(key.endswith(".alpha") for key in stored)
         lacks_config = not has_alphas and any(key.startswith(PEFT_PREFIX) for key in stored)
@@ -265,18 +272,40 @@ def _read_header_settings(file: Path, metadata: Mapping[str, str]) -> dict[str, 
     return {}
 
 
-def _read_peft_settings(file: Path, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Read the `adapter_config.json` of a LoRA that peft saved, or return `{}` if it has none.
+def find_peft_config(file: Path) -> Path | None:
+    """Return the `adapter_config.json` that `read_lora` reads for a LoRA file, if there is one.
 
-    If diffusers saved the LoRA again, the file may be in the parent folder.
+    Raises ModelError if there is a config nearby and the LoRA file is invalid.
     """
-    if file.name != _FALLBACK_FILE_NAMES[0] and not any(PEFT_PREFIX in key for key in tensors):
-        return {}
-    settings_file = file.with_name(PEFT_CONFIG)
-    if any(key.startswith("unet.") for key in tensors) and not settings_file.is_file():
-        settings_file = file.parent.absolute().with_name(PEFT_CONFIG)
-    if not settings_file.is_file():
-        return {}
+    if not any(config.is_file() for config in list_peft_config_paths(file.absolute())):
+        return None
+    try:
+        with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
+            keys, metadata = stored.keys(), stored.metadata() or {}
+    except (SafetensorError, OSError, ValueError):  # a PyTorch file has no header
+        tensors, metadata = _read_tensors(file)
+        keys = list(tensors)
+    return _select_peft_config(file, keys, metadata)
+
+
+def _select_peft_config(
+    file: Path, keys: Collection[str], metadata: Mapping[str, str]
+) -> Path | None:
+    """Return the config of a LoRA that peft saved, unless the file's header has the settings.
+
+    If diffusers saved the LoRA again, its keys start with `unet.`, and the config may be in the
+    folder above.
+    """
+    is_from_peft = file.name == PEFT_WEIGHTS or any(PEFT_PREFIX in key for key in keys)
+    if not is_from_peft or _read_header_settings(file, metadata):
+        return None
+    configs = list_peft_config_paths(file.absolute())
+    if not any(key.startswith("unet.") for key in keys):
+        configs = configs[:1]
+    return next(filter(Path.is_file, configs), None)
+
+
+def _read_peft_settings(settings_file: Path) -> dict[str, Any]:
     settings = read_json(settings_file)
     if not isinstance(settings, dict):
         raise ModelError(f"{settings_file} must contain a JSON object of peft settings.")

@@ -28,7 +28,7 @@ from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora.demo import get_layer_ranks
 from demo_t2v.loaders.lora.demo_keys import KOHYA_PREFIX, DemoLora, is_motion_key
 from demo_t2v.loaders.lora.files import PEFT_PREFIX
-from demo_t2v.loaders.sources import PEFT_CONFIG
+from demo_t2v.loaders.lora_names import PEFT_CONFIG, PEFT_WEIGHTS
 from demo_t2v.loaders.training_runs import list_checkpoint_models
 from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
@@ -105,7 +105,7 @@ def _write_peft_adapter(
     folder: Path, tensors: Mapping[str, Tensor], layers: list[str], settings: Mapping[str, Any]
 ) -> None:
     state = {PEFT_PREFIX + name: tensor for name, tensor in tensors.items()}
-    save_file(state, folder / "adapter_model.safetensors", {"format": "pt"})
+    save_file(state, folder / PEFT_WEIGHTS, {"format": "pt"})
     config = {**settings, "peft_type": "LORA", "target_modules": layers, "inference_mode": True}
     (folder / PEFT_CONFIG).write_text(json.dumps(config, indent=1), encoding="utf-8")
 
