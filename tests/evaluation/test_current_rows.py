@@ -1,5 +1,7 @@
 """With a prompt file, only the videos of its current rows are scored."""
 
+import hashlib
+
 import pytest
 
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions
@@ -58,6 +60,38 @@ def test_an_edited_motion_cell_selects_the_new_video(tmp_path):
     write_folder(tmp_path / "out", record(motion="walks"), record(motion="jumps"))
     (video,) = attach(tmp_path / "out", "prompt,motion\na dog runs,jumps\n")
     assert video.name == "1.mp4"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "expected"),
+    [
+        ("dog.png", b"new", ["1.mp4"]),
+        ("dog.png", b"old", ["0.mp4"]),
+        ("renamed.png", b"new", ["1.mp4"]),
+        ("dog.png", None, ["0.mp4", "1.mp4"]),
+    ],
+)
+def test_an_image_is_identified_by_its_content_unless_it_is_missing(
+    tmp_path, name, content, expected
+):
+    hashes = [hashlib.sha256(image).hexdigest()[:16] for image in (b"old", b"new")]
+    write_folder(tmp_path / "out", *(record(image="dog.png", image_hash=h) for h in hashes))
+    if content:
+        (tmp_path / name).write_bytes(content)
+    videos = attach(tmp_path / "out", f"prompt,image\na dog runs,{name}\n")
+    assert [video.name for video in videos] == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "row"),
+    [
+        ({"prompt": "a dog  runs"}, {}, "1,a dog runs"),
+        ({"id": "2"}, {"id": "1.0"}, "1.0,a dog runs"),
+    ],
+)
+def test_a_row_prefers_the_video_that_generate_would_keep(tmp_path, old, new, row):
+    write_folder(tmp_path / "out", record(**old), record(**new))
+    assert [video.name for video in attach(tmp_path / "out", f"id,prompt\n{row}\n")] == ["1.mp4"]
 
 
 @pytest.mark.parametrize(

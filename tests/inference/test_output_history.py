@@ -206,7 +206,8 @@ def test_a_moved_row_keeps_its_video_if_only_its_line_breaks_changed(tmp_path):
         row = PromptRow((name, "a dog"), negative_prompt=negative, is_numbered=True)
         return make_row_jobs([row], InferenceConfig())[0]
 
-    folder = FolderWriter(tmp_path, "sprites", {"fps": 8, "format": "mp4"}, "12ab")
+    settings = {"fps": 8, "format": "mp4", "height": 32, "width": 32}
+    folder = FolderWriter(tmp_path, "sprites", settings, "12ab")
     folder.save(make_job("1", "dark\r\nblurry"), np.zeros((2, 32, 32, 3), np.uint8))
     assert folder.find_missing_jobs([make_job("2", "dark\nblurry")]) == []
     assert folder.find_missing_jobs([make_job("2", "dark")])

@@ -29,7 +29,8 @@ from demo_t2v.evaluation.frame_stream import ClipFrames, read_with_pauses, scan_
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.inference.grid import is_contact_sheet
 from demo_t2v.inference.outputs import read_manifest
-from demo_t2v.inference.records import ENCODING, VideoRecord, join_timeline, normalize_text
+from demo_t2v.inference.records import ENCODING, VideoRecord
+from demo_t2v.inference.row_identity import read_own_cells
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
@@ -114,10 +115,7 @@ class VideoSource:
     @property
     def own_motion(self) -> str | None:
         """The motion prompt of the video's row, or None if it has none or only the command's."""
-        settings = self.record.get("settings", {})
-        motion = join_timeline(None, self.record.get("motion"))
-        shared = join_timeline(settings.get("motion"), settings.get("motion_prompt"))
-        return normalize_text(motion) if motion and motion != shared else None
+        return read_own_cells(self.record).motion
 
     @cached_property
     def sha256(self) -> str:

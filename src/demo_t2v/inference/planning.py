@@ -1,6 +1,7 @@
 """Decide what to do for each requested video, given what its output folder holds.
 
-A stored video belongs to a job if it has the job's prompt, seed, format and row. Then:
+A stored video belongs to a job if it has the job's prompt, seed, format and row (see
+`row_identity`). Then:
 
 | The stored video | Without `overwrite` | With `overwrite` |
 |---|---|---|
@@ -38,15 +39,14 @@ from demo_t2v.inference.records import (
     find_differences,
     get_effective_settings,
     get_setting,
-    join_timeline,
     normalize_text,
 )
 from demo_t2v.inference.request import Request
+from demo_t2v.inference.row_identity import list_row_ids, read_own_cells, read_used_cells
 
 Action = Literal["keep", "generate", "overwrite"]
 """`overwrite` replaces the file without setting it aside, and is used only for `--out FILE`."""
 MARKER_PREFIX: Final = ".overwrite-"
-_CELLS: Final = ("motion", "negative_prompt", "image_hash")
 
 
 @dataclass(frozen=True)
@@ -175,7 +175,7 @@ class _Match:
 
     @property
     def has_same_id(self) -> bool:
-        return self.job.id in (name := self.record.get("id", ""), upgrades.convert_float_id(name))
+        return self.job.id in list_row_ids(self.record)
 
     @cached_property
     def settings(self) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -195,7 +195,7 @@ class _Match:
 
     @property
     def has_same_cells(self) -> bool:
-        return _read_cells(self.record) == _read_cells(self.request.make_record(self.job))
+        return read_own_cells(self.record) == read_own_cells(self.request.make_record(self.job))
 
     @property
     def is_same_row(self) -> bool:
@@ -309,25 +309,11 @@ class _Matcher:
 
 def _identify_row(record: VideoRecord, has_moved: bool) -> Iterable[Hashable]:
     """Return the keys of a video's row: its prompt with its ID, or with its cells if it moved."""
-    name = record.get("id", "")
-    keys: Sequence[Hashable] = (name, upgrades.convert_float_id(name))
+    keys: Sequence[Hashable] = list_row_ids(record)
     if has_moved:  # another command may give the same values as options
-        keys = (tuple(map(record.get, _CELLS)), _read_cells(record)[: len(_CELLS)])
+        cells = (read_used_cells(record), read_own_cells(record))
+        keys = [each._replace(seed=None) for each in cells]  # seeds are compared separately
     return dict.fromkeys((normalize_text(record.get("prompt", "")), key) for key in keys)
-
-
-def _read_cells(record: VideoRecord) -> tuple[object, ...]:
-    """Return the values that a video's row of the prompt file gave it, besides the prompt."""
-    settings = record["settings"]
-    cells = {key: record.get(key) for key in (*_CELLS, "row_seed")}
-    motion = join_timeline(settings.get("motion"), settings.get("motion_prompt"))
-    if join_timeline(None, cells["motion"]) == motion:
-        cells["motion"] = None
-    if cells["negative_prompt"] == settings.get("negative_prompt"):
-        cells["negative_prompt"] = None
-    if settings.get("image") and record.get("image") == settings["image"]:
-        cells["image_hash"] = None
-    return tuple(cells.values())
 
 
 def _list_paths(value: Any) -> Sequence[Path]:
