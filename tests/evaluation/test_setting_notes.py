@@ -119,10 +119,22 @@ def test_note_names_the_setting_and_the_columns(compare, change, first, second):
 
 
 @pytest.mark.parametrize(
+    "shared", [{"guidance_scale": 0.5}, {"guidance_scale": 4, "content_guidance_scale": 2}]
+)
+def test_a_repeated_scale_gets_a_note_if_it_can_change_the_videos(compare, shared):
+    scale = shared["guidance_scale"]
+    section = compare(column("a", shared), column("b", shared | {"motion_guidance_scale": scale}))
+    assert list_differences(section) == [
+        {"a": "motion guidance default", "b": f"motion guidance {scale}"}
+    ]
+
+
+@pytest.mark.parametrize(
     ("first", "second"),
     [
         (column("a", {}), column("b", {"seed": 7})),
         (column("a", {}), column("b", {"guidance_scale": 9, "content_guidance_scale": 9.0})),
+        (column("a", {"guidance_scale": 0}), column("b", {"guidance_scale": 1})),
         (column("a", {}), column("b", {"fp8": False, "timestep_spacing": "linspace"})),
         (column("a", {"fp8": True}), column("b", {"fp8": "max_memory"})),
         (column("a", {"fp8": True}), column("b", {}, mixed_settings=["fp8"])),

@@ -61,6 +61,7 @@ def test_a_model_that_was_retrained_in_place_forms_a_group():
         record(settings={"seed": 5, "format": "gif", "dtype": "float16"}),
         record(settings={"vae_tiling": "max_memory", "fp8": "max_memory", "encoding": "x"}),
         record(model="./tiny/"),
+        record(settings={"motion_guidance_scale": USUAL["guidance_scale"]}),
         record(id="2", motion="jumps", negative_prompt="dark", image="a.png", image_hash="ab"),
         record() | {"settings": {key: USUAL[key] for key in USUAL.keys() - {"flow_shift"}}},
     ],

@@ -1,5 +1,8 @@
 """The columns that the axes of `compare` give. No video is generated."""
 
+from dataclasses import replace
+from unittest.mock import patch
+
 import pytest
 
 from demo_t2v.cli.videos import build_jobs
@@ -7,7 +10,12 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.axes import parse_axis
 from demo_t2v.inference.comparison import resolve_columns
+from demo_t2v.inference.effective_request import identify_videos
+from demo_t2v.inference.jobs import make_prompt_jobs
+from demo_t2v.inference.request import resolve_request
 from demo_t2v.inference.sweep import Sweep
+from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.resolve import resolve
 from helpers.backbone_runs import save_wan, wide_transformer
 from helpers.community_files import save_lora
 
@@ -167,6 +175,26 @@ def test_option_that_changes_no_column_is_refused(axis, options):
 def test_option_that_the_model_ignores_is_refused(wan):
     with pytest.raises(UserError, match="give the same videos"):
         merge("motion_strength=1,0", **wan)
+
+
+def test_a_repeated_scale_is_a_column_if_it_changes_the_second_expert(wan):
+    columns = make_sweep("motion_guidance_scale=default,4", guidance_scale=4, **wan).list_columns()
+
+    def count_distinct(second_scale, content_scale):
+        found = set()
+        for column in columns:
+            config = column.config.model_copy(update={"content_guidance_scale": content_scale})
+            model = resolve("wan")
+            defaults = replace(model.defaults, guidance=4.0, guidance_2=second_scale)
+            with patch.object(ModelInfo, "defaults", defaults):
+                jobs = make_prompt_jobs("a dog", config)
+                jobs = [replace(job, motion="it runs") for job in jobs]
+                found.add(identify_videos(resolve_request(config, jobs)))
+        return len(found)
+
+    assert count_distinct(second_scale=3.0, content_scale=2.0) == 2
+    assert count_distinct(second_scale=3.0, content_scale=None) == 1
+    assert count_distinct(second_scale=None, content_scale=2.0) == 1
 
 
 def test_default_dtype_differs_from_another_dtype():

@@ -223,6 +223,18 @@ WITH_LORA = settings(lora="a.safetensors", lora_hash="1")
         # Older manifests have no interval, because guidance applied at all noise levels.
         ({}, settings(motion_guidance_interval=[0.0, 1.0]), ""),
         ({}, settings(motion_guidance_interval=[0.3, 1.0]), "interval [0.0, 1.0], not [0.3"),
+        ({}, settings(motion_guidance_scale=7.5), ""),
+        (settings(guidance_scale=0.0), settings(guidance_scale=1.0), ""),
+        (
+            settings(guidance_scale=0.5),
+            settings(guidance_scale=0.5, motion_guidance_scale=0.5),
+            "motion_guidance_scale None, not 0.5",
+        ),
+        (  # the second expert of Wan 2.2 has a lower default
+            settings(content_guidance_scale=2.0),
+            settings(content_guidance_scale=2.0, motion_guidance_scale=7.5),
+            "motion_guidance_scale None, not 7.5",
+        ),
         (settings(dtype="float16"), {}, ""),  # `auto` matches any dtype
         (settings(dtype="float16"), settings(dtype="float32"), "dtype 'float16', not 'float32'"),
     ],

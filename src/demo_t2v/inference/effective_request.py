@@ -1,4 +1,8 @@
-"""Identify a request by only those of its resolved settings that affect its videos."""
+"""Identify a request by only those of its resolved settings that affect its videos.
+
+`identify_setting` decides whether two values are the same. This module adds what only the model can
+tell: which settings have no effect, and what their defaults are.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,13 @@ from typing import Any
 
 from demo_t2v.config.inference import select_options
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, make_guidance
-from demo_t2v.inference.records import LORA_SCALING, get_effective_settings
+from demo_t2v.inference.records import (
+    COMPARED_SETTINGS,
+    LORA_SCALING,
+    SEPARATE_SCALES,
+    get_effective_settings,
+    identify_setting,
+)
 from demo_t2v.inference.request import Request
 
 
@@ -19,29 +29,40 @@ def identify_videos(request: Request) -> bytes:
     guidance = make_guidance(**request.config.guidance_kwargs)
     ignored = _list_ignored_settings(request, guidance)
     resolved = _resolve_settings(request, guidance)
-    digest = hashlib.sha256()
+    keys = [key for key in COMPARED_SETTINGS if key not in ignored]
+    digest = hashlib.sha256(repr((keys, resolved)).encode())
     for job in request.jobs:
         settings = get_effective_settings(request.make_record(job))
-        settings |= resolved | {"seed": job.seed, "image": job.image}
         if not job.with_substitutes_applied.motion:
             settings["motion_crossfade"] = None
-        kept = sorted(item for item in settings.items() if item[0] not in ignored)
-        digest.update(repr(kept).encode())
+        values = [identify_setting(settings, key) for key in keys]
+        digest.update(repr((values, job.seed, job.image)).encode())
     return digest.digest()
 
 
 def _list_ignored_settings(request: Request, guidance: ContentMotionGuidance) -> set[str]:
     """List the settings that have no effect, or that `_resolve_settings` covers."""
     config, model = request.config, request.model
-    ignored = {"lora", "lora_hash", "lora_strength", "lora_expert", LORA_SCALING}
+    ignored = {"lora", "lora_strength", "lora_expert", LORA_SCALING, "dtype", "window_frames"}
     ignored.update(select_options(lambda option: option.guidance), model.unsupported_options)
+    if model.defaults.guidance_2 and config.guidance_scale == model.defaults.guidance:
+        ignored.difference_update(SEPARATE_SCALES)  # `guidance` is only that of the first expert
     if not guidance.uses_negative_prompt:
         ignored.add("negative_prompt")
     if model.is_demo and config.motion_strength == 0:
         ignored.update(("motion", "motion_prompt", "substitute_motion", "motion_crossfade"))
-    if config.num_frames <= (config.window_frames or model.defaults.frames):
-        ignored.update(("window_frames", "window_stride"))
+    if _resolve_window(request) is None:
+        ignored.add("window_stride")
     return ignored
+
+
+def _resolve_window(request: Request) -> int | None:
+    """Return the number of frames per window, or None if the video needs no windows."""
+    config, model = request.config, request.model
+    window = config.window_frames or model.defaults.frames
+    if config.num_frames <= window or "window_frames" in model.unsupported_options:
+        return None
+    return window
 
 
 def _resolve_settings(request: Request, guidance: ContentMotionGuidance) -> dict[str, Any]:
@@ -65,5 +86,5 @@ def _resolve_settings(request: Request, guidance: ContentMotionGuidance) -> dict
         "loras": loras,
         "dtype": dtype,
         "guidance": (scales, guidance.first if scales[0] != scales[1] else None),
-        "window_frames": config.window_frames or model.defaults.frames,
+        "window_frames": _resolve_window(request),
     }

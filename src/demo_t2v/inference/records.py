@@ -1,6 +1,7 @@
 """The record of a generated video, and the comparison of two videos' settings.
 
-Generation and evaluation both decide with `identify_setting` whether two settings are the same.
+`generate`, `compare` and evaluation all decide with `identify_setting` whether two values of a
+setting are the same.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing_extensions import TypedDict
 from demo_t2v.config.inference import (
     CHOSEN_BY_PLANNER,
     IMPLIED_SETTINGS,
+    SPACED_SCHEDULERS,
     InferenceConfig,
     get_video_settings,
     select_options,
@@ -37,12 +39,13 @@ SETTINGS: Final = (
 )
 """The options that affect a video."""
 SUBSTITUTES: Final = ("substitute", "substitute_motion")
-_COMPARED: Final = (
+COMPARED_SETTINGS: Final = (
     "model",
     *(key for key in SETTINGS if key not in ("seed", "flow_shift")),
     *(LORA_SCALING, "speed_calibration", *SUBSTITUTES, "flow_shift"),
 )
 """What distinguishes videos of one prompt and seed. A cause precedes the values that follow it."""
+SEPARATE_SCALES: Final = ("content_guidance_scale", "motion_guidance_scale")
 _OWN_SETTINGS: Final = ("negative_prompt", "image", "image_hash", "flow_shift", *SUBSTITUTES)
 
 
@@ -105,20 +108,53 @@ def identify_setting(settings: Mapping[str, Any], key: str) -> Hashable:
     Weights and images are identified by their hashes, so their paths may differ. A setting that is
     missing has its default, because the option did not exist yet.
     """
-    value = get_setting(settings, key)
-    if key == "motion":  # compared as `motion_prompt`
+    if _matches_any_value(settings, key):
         return None
+    value = get_setting(settings, key)
     if key == "motion_prompt":
         value = join_timeline(settings.get("motion"), value)
-    if (key, value) in (("dtype", "auto"), (LORA_SCALING, None)) or (
-        key in IMPLIED_SETTINGS and value == CHOSEN_BY_PLANNER
-    ):
-        return None
-    return (_freeze(value and (settings.get(f"{key}_hash") or value)),)
+    elif key == "guidance_scale":
+        value = _get_shared_scale(settings)
+    elif key in SEPARATE_SCALES and value is not None and _has_only_shared_scale(settings):
+        value = None
+    elif value:
+        value = settings.get(f"{key}_hash") or value
+    return (_freeze(value),)
+
+
+def _matches_any_value(settings: Mapping[str, Any], key: str) -> bool:
+    """Return True if a setting is left open, does not apply, or is compared under another key."""
+    value = get_setting(settings, key)
+    if key == "motion":  # compared as `motion_prompt`
+        return True
+    if key == "timestep_spacing":
+        return settings.get("scheduler") not in SPACED_SCHEDULERS
+    if key in IMPLIED_SETTINGS:
+        return bool(value == CHOSEN_BY_PLANNER)
+    return (key, value) in (("dtype", "auto"), (LORA_SCALING, None))
+
+
+def _get_shared_scale(settings: Mapping[str, Any]) -> Any:
+    """Return the guidance scale as `make_guidance` uses it: any scale below 1 means 1."""
+    scale = get_setting(settings, "guidance_scale")
+    return max(scale, 1.0) if isinstance(scale, int | float) else scale
+
+
+def _has_only_shared_scale(settings: Mapping[str, Any]) -> bool:
+    """Return True if the content and motion scales merely repeat the guidance scale.
+
+    As soon as the two prompts are guided differently, even a repeated scale can have an effect: it
+    replaces the lower default of Wan 2.2's second expert.
+    """
+    shared = _get_shared_scale(settings)
+    if any(settings.get(key) not in (None, shared) for key in SEPARATE_SCALES):
+        return False
+    content = identify_setting(settings, "content_guidance_interval")
+    return content == identify_setting(settings, "motion_guidance_interval")
 
 
 def find_differences(
-    first: Mapping[str, Any], second: Mapping[str, Any], keys: Sequence[str] = _COMPARED
+    first: Mapping[str, Any], second: Mapping[str, Any], keys: Sequence[str] = COMPARED_SETTINGS
 ) -> list[str]:
     """Return the `keys` in which two results of `get_effective_settings` differ."""
     unequal = {  # few settings differ, and identifying all of them would be slow

@@ -26,6 +26,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import (
     PRESETS,
     SET_BY_PRESET,
+    SPACED_SCHEDULERS,
     TRANSFORMERS,
     Offload,
     Preset,
@@ -74,8 +75,6 @@ _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
 """Options that cause a warning rather than an error when the model does not support them."""
 _MIN_LARGE_WIDTH: Final = 1024
 """Narrower denoisers are fast enough on a CPU to keep the precision of float32."""
-_SPACED_SCHEDULERS: Final = ("euler", "heun")
-"""The flow-matching schedulers whose noise levels depend on the `timestep_spacing` setting."""
 _MAX_SHIFTED_STEPS: Final = 1e6
 """Shifted noise levels are 1 / (shift * steps) apart, which float32 must be able to resolve."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
@@ -289,7 +288,7 @@ class ModelInfo:
         }
         changes = {key: value for key, value in values.items() if getattr(config, key) is None}
         changes["preset"] = None
-        if self.spec.flow_matching and config.scheduler in _SPACED_SCHEDULERS:
+        if self.spec.flow_matching and config.scheduler in SPACED_SCHEDULERS:
             changes["timestep_spacing"] = config.timestep_spacing or "trailing"
         elif config.timestep_spacing is not None:
             raise ConfigError(

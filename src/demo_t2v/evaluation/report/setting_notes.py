@@ -41,8 +41,10 @@ def describe_setting_differences(
     for key in (*SETTINGS, DEFAULT_NEGATIVE_PROMPT):
         groups: dict[Hashable, list[int]] = {}
         for index, settings in enumerate(columns):
-            if key in settings and key not in skipped:
-                groups.setdefault(identify_setting(settings, key), []).append(index)
+            if key not in settings or key in skipped:
+                continue
+            if (value := identify_setting(settings, key)) is not None:
+                groups.setdefault(value, []).append(index)
         if len(groups) > 1:
             by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
     names = _format_names(short_names)
@@ -105,7 +107,7 @@ def _read_comparable_settings(results: Sequence[EvaluationResults]) -> list[dict
 
 
 def read_settings(results: EvaluationResults) -> dict[str, Any]:
-    """Return the known generation settings, in a form in which equal values mean equal videos."""
+    """Return the generation settings that the results' videos are known to have used."""
     stored = results.settings
     recorded = stored if "role" in stored else stored.get("generation")  # as in synthetic scores
     if not isinstance(recorded, Mapping) or not recorded.keys() & {*SETTINGS}:
@@ -118,13 +120,8 @@ def read_settings(results: EvaluationResults) -> dict[str, Any]:
     if motion := settings.pop("motion", None):
         settings["motion_prompt"] = join_motion_options(motion, None)
     for key in IMPLIED_SETTINGS:
-        if settings.get(key) == CHOSEN_BY_PLANNER:
+        if settings.get(key) == CHOSEN_BY_PLANNER:  # the videos exist, so it is no longer open
             settings[key] = True
-    for key in ("content_guidance_scale", "motion_guidance_scale"):
-        if key in settings and settings[key] == settings.get("guidance_scale"):
-            settings[key] = None
-    if settings.get("scheduler") not in ("euler", "heun"):
-        settings.pop("timestep_spacing", None)
     if settings.get(NEGATIVE_PROMPT) is None:
         settings.pop(NEGATIVE_PROMPT, None)
     dtypes = str(settings.pop("dtype", "auto")).split(", ")
