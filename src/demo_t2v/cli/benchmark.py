@@ -15,6 +15,7 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.config.inference import get_inference_options, get_schema_options
+from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.errors import CommandStopped, EvaluationError
 from demo_t2v.evaluation.benchmark_config import (
     FIXED,
@@ -64,7 +65,7 @@ def protocol(
     overrides: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[KEY=VALUE]...",
+            metavar=OverridesMetavar("[KEY=VALUE]..."),
             help="Benchmark and generation settings, except prompt, out, format and infer_dataset.",
             show_default=False,
         ),
@@ -73,7 +74,7 @@ def protocol(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR",
+            metavar=PathMetavar("DIR"),
             show_default="outputs/BENCHMARK",
             help="Output folder for videos, features and results.",
         ),

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from demo_t2v.config.metavars import PathMetavar
+
 
 def card(
     folder: Annotated[
@@ -29,16 +31,21 @@ def card(
     config: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Training config (YAML), for weights outside their run folder."
+            metavar=PathMetavar("FILE"),
+            help="Training config (YAML), for weights outside their run folder.",
         ),
     ] = None,
     scores: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.json", help="Scores from `evaluate synthetic --out`."),
+        typer.Option(
+            metavar=PathMetavar("FILE.json"), help="Scores from `evaluate synthetic --out`."
+        ),
     ] = None,
     samples: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Folder of sample videos written by `generate`."),
+        typer.Option(
+            metavar=PathMetavar("DIR"), help="Folder of sample videos written by `generate`."
+        ),
     ] = None,
     prompt: Annotated[
         str | None,

@@ -32,6 +32,7 @@ from demo_t2v.cli.videos import (
 )
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name, slugify
 from demo_t2v.core.launch import get_world_size
@@ -73,7 +74,7 @@ def compare(
     run: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             help="Compare a training run's base model, up to four checkpoints and final weights.",
         ),
     ] = None,
@@ -81,7 +82,7 @@ def compare(
     out: Annotated[
         str | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             show_default="outputs/compare-NAME-PROMPTS",
             help="Folder for the videos, scores and report.",
         ),
@@ -165,8 +166,11 @@ def _generate_columns(comparison: Comparison) -> None:
             with show_progress(work, label=truncate_text(label, _MAX_BAR_LABEL)) as display:
                 work.run(display)
         summary = work.summarize()
-        counts = [f"{len(summary.videos)} generated in {time.monotonic() - began:.0f} s"]
-        counts = counts * bool(work.missing) + [f"{summary.skipped} reused"] * bool(summary.skipped)
+        counts = []
+        if work.missing:
+            counts.append(f"{len(summary.videos)} generated in {time.monotonic() - began:.0f} s")
+        if summary.skipped:
+            counts.append(f"{summary.skipped} reused")
         typer.echo(f"{label}: {', '.join(counts)} ({work.folder.path.as_posix()})", err=True)
         if summary.problem:
             problems.append(f"{column.label}: {summary.problem}")

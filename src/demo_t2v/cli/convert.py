@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from demo_t2v.cli.progress import progress_bar
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
@@ -44,18 +45,21 @@ def convert(
         bool,
         typer.Option("--start-motion", help="Add a motion branch to a base model for training."),
     ] = False,
-    published: Annotated[
+    official: Annotated[
         bool,
         typer.Option("--official", help="Export .pth files in the official format."),
     ] = False,
     clip: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Path to open_clip_pytorch_model.bin (with --official)."),
+        typer.Option(
+            metavar=PathMetavar("FILE"),
+            help="Path to open_clip_pytorch_model.bin (with --official).",
+        ),
     ] = None,
     base: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             help="Model that a checkpoint was trained from, if it cannot be found automatically.",
         ),
     ] = None,
@@ -77,12 +81,12 @@ def convert(
         source = RunFolder(source).final  # a LoRA run whose checkpoints were deleted
     is_trained = is_training_output(source) and not is_lora(source)
     options: dict[str, object] = {"--clip": clip, "--base": None if is_trained else base}
-    if published or for_servers:
+    if official or for_servers:
         options = {"--dtype": dtype, "--start-motion": start_motion}
     if for_servers:
-        options |= {"--clip": clip, "--base": base, "--official": published}
+        options |= {"--clip": clip, "--base": base, "--official": official}
     for option, value in options.items():
-        if value and not (published or for_servers):
+        if value and not (official or for_servers):
             raise UserError(f"{option} requires --official. Add --official or remove {option}.")
         if value:
             mode = "--for-servers" if for_servers else "--official"
@@ -95,7 +99,7 @@ def convert(
 
             check_servable(ModelFiles(locate(source.as_posix())).read_index())
             write_server_folder(resolve(source.as_posix()).folder, out)
-        elif published:
+        elif official:
             from demo_t2v.weights.convert.exporter import export
 
             export(_resolve_checkpoint(source, base), out, clip, base)

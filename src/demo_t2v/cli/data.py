@@ -10,6 +10,7 @@ import typer
 from demo_t2v.cli.errors import advise_on_device_errors
 from demo_t2v.cli.options import drop_none
 from demo_t2v.cli.progress import progress_bar
+from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_resources import check_frames_fit
@@ -27,7 +28,10 @@ _REQUIRED: Any = ...  # marks a required Typer option that follows an optional o
 def sprites(
     clips: Annotated[int, typer.Option(min=1, max=MAX_CLIPS, help="Number of clips.")],
     out: Annotated[
-        Path, typer.Option(metavar="DIR", help="Output folder for captions.csv and videos/.")
+        Path,
+        typer.Option(
+            metavar=PathMetavar("DIR"), help="Output folder for captions.csv and videos/."
+        ),
     ],
     seed: Annotated[int | None, typer.Option(min=0, help="Random seed. Default: 0.")] = None,
     resolution: Annotated[
@@ -61,15 +65,15 @@ def shards(
         typer.Option(
             "--csv",
             "--captions",
-            metavar="FILE",
+            metavar=PathMetavar("FILE"),
             help="Caption table. Default: the captions in --videos.",
         ),
     ] = None,
     videos: Annotated[
-        Path, typer.Option(metavar="DIR", help="Folder that contains the videos.")
+        Path, typer.Option(metavar=PathMetavar("DIR"), help="Folder that contains the videos.")
     ] = _REQUIRED,
     out: Annotated[
-        Path, typer.Option(metavar="DIR", help="Output folder. Must not exist yet.")
+        Path, typer.Option(metavar=PathMetavar("DIR"), help="Output folder. Must not exist yet.")
     ] = _REQUIRED,
     path_column: Annotated[
         str | None, typer.Option(help="Video path column. Default: detected.")
@@ -116,9 +120,12 @@ def shards(
 
 @data.command()
 def encode(
-    config: Annotated[Path, typer.Option(metavar="FILE", help="Denoiser training config (YAML).")],
+    config: Annotated[
+        Path, typer.Option(metavar=PathMetavar("FILE"), help="Denoiser training config (YAML).")
+    ],
     overrides: Annotated[
-        list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", show_default=False)
+        list[str] | None,
+        typer.Argument(metavar=OverridesMetavar("[KEY=VALUE]..."), show_default=False),
     ] = None,
 ) -> None:
     """Precompute the features of the training clips and cache them in the `latents` folder.

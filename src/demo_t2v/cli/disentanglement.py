@@ -14,6 +14,7 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
+from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import ConfigError
@@ -54,19 +55,22 @@ def disentanglement(
     variant: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="KEY=VALUE ...",
+            metavar=OverridesMetavar("KEY=VALUE ..."),
             help="Also measure with these overrides, such as motion_strength=2 or "
             "model=NAME. Repeatable.",
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE.json", help="Save the report to this file.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.json"), help="Save the report to this file."),
     ] = None,
     grid: Annotated[
-        Path | None, typer.Option(metavar="FILE.png", help="Save the video grids as an image.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.png"), help="Save the video grids as an image."),
     ] = None,
     plot: Annotated[
-        Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart of the accuracies.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.png"), help="Save a bar chart of the accuracies."),
     ] = None,
     **options: Any,
 ) -> None:

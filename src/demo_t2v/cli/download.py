@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from demo_t2v.cli.progress import progress_bar
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.errors import UserError
 
 
@@ -32,7 +33,7 @@ def download(
     to: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             help="Save to FOLDER/modelscopet2v and FOLDER/demo, the layout of the official code.",
         ),
     ] = None,

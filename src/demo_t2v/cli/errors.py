@@ -79,8 +79,10 @@ def advise_on_device_errors(
 
 def _append_notes(line: str, error: Exception) -> str:
     """Append what callers have added to an exception with `add_note`."""
+    if not line:
+        return ""
     for note in getattr(error, "__notes__", ()):
-        line = line and f"{line.rstrip('.')}. {' '.join(note.split())}"
+        line = f"{line.rstrip('.')}. {' '.join(note.split())}"
     return line
 
 
@@ -94,10 +96,8 @@ def _describe_error(error: Exception) -> tuple[str, int]:
     if isinstance(error, OSError):
         if error.filename and error.strerror:
             message = f"{error.filename}: {describe_os_error(error, Path(str(error.filename)))}"
-        return (
-            message,
-            2 if error.errno == errno.ENAMETOOLONG else 1,
-        )  # an overlong file name is a user error
+        is_user_error = error.errno == errno.ENAMETOOLONG
+        return message, 2 if is_user_error else 1
     return f"{type(error).__name__}: {message}", 1
 
 

@@ -16,6 +16,7 @@ from demo_t2v.cli.options import (
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import inform
@@ -61,7 +62,7 @@ def explain(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE.png",
+            metavar=PathMetavar("FILE.png"),
             help="Output image. Default: explanation.png, with a suffix if that name is taken.",
         ),
     ] = None,

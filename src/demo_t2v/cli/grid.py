@@ -20,6 +20,7 @@ from demo_t2v.cli.reporting import report_progress
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
 from demo_t2v.config.loader import merge_config, read_yaml
+from demo_t2v.config.metavars import FileOrTextMetavar, OverridesMetavar
 from demo_t2v.inference.grid import PromptGrid, check_grid, read_grid, save_contact_sheet
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
@@ -38,18 +39,20 @@ def grid(
     content: Annotated[
         list[str],
         typer.Option(
-            metavar="FILE|TEXT",
+            metavar=FileOrTextMetavar("FILE|TEXT"),
             help="Content prompt for a column (repeatable), or one prompt file.",
         ),
     ],
     motion: Annotated[
         list[str],
         typer.Option(
-            metavar="FILE|TEXT", help="Motion prompt for a row (repeatable), or one prompt file."
+            metavar=FileOrTextMetavar("FILE|TEXT"),
+            help="Motion prompt for a row (repeatable), or one prompt file.",
         ),
     ],
     overrides: Annotated[
-        list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", show_default=False)
+        list[str] | None,
+        typer.Argument(metavar=OverridesMetavar("[KEY=VALUE]..."), show_default=False),
     ] = None,
     config: ConfigFile = None,
     overwrite: Overwrite = False,

@@ -20,6 +20,7 @@ from demo_t2v.cli.options import add_config_options, load_flags
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
@@ -53,7 +54,10 @@ if TYPE_CHECKING:
 def info(
     lora: Annotated[
         str | None,
-        typer.Option(metavar="PATH|HUB_ID", help="LoRA to describe. --model also accepts a LoRA."),
+        typer.Option(
+            metavar=PathMetavar("PATH|HUB_ID"),
+            help="LoRA to describe. --model also accepts a LoRA.",
+        ),
     ] = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print one JSON object to stdout.")

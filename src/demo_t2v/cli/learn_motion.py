@@ -14,6 +14,7 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.streams import reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.limits import MAX_TRAINING_STEPS
 from demo_t2v.core.messages import inform
 from demo_t2v.inference.routing import find_video_model
@@ -52,7 +53,8 @@ def learn_motion(
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Output file. Default: NAME.safetensors.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE"), help="Output file. Default: NAME.safetensors."),
     ] = None,
     steps: Annotated[
         int | None,

@@ -52,7 +52,8 @@ def train_from_scratch(
             _show_training_clips(last, out)
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
     prompts = getattr(last, "preview_prompts", ())
-    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", final.as_posix()]
+    prompt = prompts[0] if prompts else "PROMPT"
+    command = ["demo-t2v", "generate", prompt, "--model", final.as_posix()]
     command += list_fps_options(last)
     typer.echo(f"To generate a video, run: {join_command(command)}", err=True)
 

@@ -41,13 +41,15 @@ class _WarningHandler(logging.Handler):
             self.shown.add(line)
             print(line, file=sys.stderr)
         else:
-            self.hidden[location] = self.hidden.get(location, (0, ""))[0] + 1, line
+            count, _ = self.hidden.get(location, (0, ""))
+            self.hidden[location] = count + 1, line
 
     def flush(self) -> None:
         """Report how many warnings of each kind were suppressed, along with the most recent one."""
         for count, line in self.hidden.values():
+            noun = "warning" if count == 1 else "warnings"
             typer.echo(
-                f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",
+                f"Suppressed {count:,} similar {noun}. The last was: {line}",
                 err=True,
             )
         self.hidden.clear()

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from demo_t2v.cli.progress import progress_bar
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import make_folder
 
 
@@ -21,7 +22,7 @@ def report(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             help="Folder for report.html, report.tex and report.md. A file that you wrote or "
             "edited is moved to .changed/ first.",
         ),

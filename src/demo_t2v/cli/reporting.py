@@ -16,6 +16,7 @@ from demo_t2v.cli.progress import ProgressBar, progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory, resolve_device
 from demo_t2v.core.errors import CommandStopped
+from demo_t2v.core.messages import format_count
 from demo_t2v.inference.backends.processes import ProgressCounts
 from demo_t2v.inference.jobs import (
     PrecisionOverflowError,
@@ -70,7 +71,7 @@ def show_progress(
 ) -> Iterator[GenerationObserver]:
     """Show generation progress on stderr, as a progress bar or as JSON events."""
     videos, steps = len(work.missing), work.config.num_inference_steps
-    title = label or f"{videos} video{'s' * (videos != 1)}"
+    title = label or format_count(videos, "video")
     total = videos * (steps + 1)  # one extra step for decoding and saving
     # Reserve stdout for the report, and send library output to stderr.
     with redirect_stdout(sys.stderr), progress_bar(title, total, quiet) as bar:

@@ -16,6 +16,7 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import load
 from demo_t2v.config.inference import get_schema_options
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
@@ -39,7 +40,8 @@ _CELL_PADDING: Final = 3
 RealVideos = Annotated[
     Path | None,
     typer.Option(
-        metavar="FOLDER", help="Reference videos for motion similarity, FID, KID and FVD."
+        metavar=PathMetavar("FOLDER"),
+        help="Reference videos for motion similarity, FID, KID and FVD.",
     ),
 ]
 Resolution = Annotated[
@@ -65,7 +67,7 @@ def videos(
     prompts: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE",
+            metavar=PathMetavar("FILE"),
             help="Prompts of the videos. Of generated videos, only those of its current rows are "
             "scored. Default: the manifest or captions in FOLDER.",
         ),
@@ -95,7 +97,7 @@ def videos(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER|FILE.json",
+            metavar=PathMetavar("FOLDER|FILE.json"),
             help="Folder for the results, the per-video scores and a report, or a file for the "
             "results of one folder.",
         ),
@@ -196,8 +198,10 @@ def print_scores(scores: FolderScores) -> None:
         print_tables(build_results_table(scores.results[0]))
     else:
         for section in scores.sections:
-            legend = f"* differs significantly from {section.columns[0].subject} (p < 0.05)."
-            print_tables(*_build_tables(section), *[legend] * bool(section.tests))
+            print_tables(*_build_tables(section))
+            if section.tests:
+                baseline = section.columns[0].subject
+                print_tables(f"* differs significantly from {baseline} (p < 0.05).")
             print_tables(*_list_similarity_notes(scores), *section.untested)
         print_tables(*format_missing_metrics(m for item in scores.results for m in item.metrics))
     for file in scores.files:
@@ -227,7 +231,10 @@ def _build_tables(section: Section) -> Iterator[Table]:
         for item in section.columns:
             pair = format_pair(item, section.columns[0])
             values = {name: format_number(found.value) for name, found in item.estimates.items()}
-            cells = (values.get(name, "-") + " *" * ((name, pair) in significant) for name in names)
+            cells = []
+            for name in names:
+                value = values.get(name, "-")
+                cells.append(f"{value} *" if (name, pair) in significant else value)
             if item.videos or values.keys() & names:  # the references have only one metric
                 table.add_row(item.subject, *cells)
         yield table

@@ -12,6 +12,7 @@ from rich.table import Table
 from demo_t2v.cli.options import check_png_path
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.core.limits import MAX_SYNTHETIC_PROMPTS
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
@@ -26,7 +27,7 @@ def sensitivity(
     model: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME|FOLDER|HUB_ID",
+            metavar=PathMetavar("NAME|FOLDER|HUB_ID"),
             show_default=DEFAULT_MODEL,
             help="Model whose text encoders to evaluate. Can be repeated.",
         ),
@@ -34,13 +35,14 @@ def sensitivity(
     clip: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="FOLDER|HUB_ID", help="CLIP model in transformers format. Can be repeated."
+            metavar=PathMetavar("FOLDER|HUB_ID"),
+            help="CLIP model in transformers format. Can be repeated.",
         ),
     ] = None,
     words: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME|FILE.yaml",
+            metavar=PathMetavar("NAME|FILE.yaml"),
             show_default="matches the built-in model, otherwise english",
             help=f"Word lists: english, paper, {', '.join(DATASET_NAMES)} or a YAML file.",
         ),
@@ -51,9 +53,12 @@ def sensitivity(
     ] = 32,
     seed: Annotated[int, typer.Option(min=0, help="Seed for sampling the words.")] = 0,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE.json", help="Save the results as JSON.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.json"), help="Save the results as JSON."),
     ] = None,
-    plot: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart.")] = None,
+    plot: Annotated[
+        Path | None, typer.Option(metavar=PathMetavar("FILE.png"), help="Save a bar chart.")
+    ] = None,
 ) -> None:
     """Measure how sensitive text encoders are to nouns, verbs and other parts of speech."""
     from demo_t2v.evaluation.results import check_output

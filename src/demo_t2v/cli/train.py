@@ -15,6 +15,7 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.streams import reserve_stdout
 from demo_t2v.config.field_types import check_device
+from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
@@ -39,18 +40,22 @@ SETTINGS: Final = {"context_settings": {"token_normalize_func": str}, "epilog": 
 
 def train(
     overrides: Annotated[
-        list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", show_default=False)
+        list[str] | None,
+        typer.Argument(metavar=OverridesMetavar("[KEY=VALUE]..."), show_default=False),
     ] = None,
     config: Annotated[
         Path | None,
         typer.Option(
-            "--config", "--cfg", metavar="FILE", help="YAML config of one training stage."
+            "--config",
+            "--cfg",
+            metavar=PathMetavar("FILE"),
+            help="YAML config of one training stage.",
         ),
     ] = None,
     clips: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             help="Train on the captioned videos in this folder. By default, this trains a LoRA.",
         ),
     ] = None,
@@ -63,7 +68,7 @@ def train(
     model: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME|FOLDER|HUB_ID",
+            metavar=PathMetavar("NAME|FOLDER|HUB_ID"),
             help="Base model for --clips. Default: tiny, or the model of an existing run.",
         ),
     ] = None,
@@ -81,7 +86,7 @@ def train(
     resume: Annotated[
         str,
         typer.Option(
-            metavar="auto|PATH|none",
+            metavar=PathMetavar("auto|PATH|none"),
             help="Checkpoint to resume from: auto uses the latest, none starts over.",
         ),
     ] = "auto",
@@ -94,7 +99,9 @@ def train(
     ] = None,
     captions: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Caption table for --clips. Default: detected."),
+        typer.Option(
+            metavar=PathMetavar("FILE"), help="Caption table for --clips. Default: detected."
+        ),
     ] = None,
     path_column: Annotated[
         str | None,
@@ -113,7 +120,9 @@ def train(
     ] = False,
     recipe: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="YAML recipe that lists several training stages."),
+        typer.Option(
+            metavar=PathMetavar("FILE"), help="YAML recipe that lists several training stages."
+        ),
     ] = None,
     minutes: Annotated[
         float | None,
@@ -197,7 +206,9 @@ def train(
         except RunConflictError as error:
             words = [str(word) for pair in source.items() if pair[1] for word in pair]
             shared = ["--device", device] if device != "auto" else []
-            words += shared + ["--resume", resume] * (resume != "auto")
+            words += shared
+            if resume != "auto":
+                words += ["--resume", resume]
             new_run = ["--config", config.as_posix(), *shared]
             error.remedy = _suggest_next_commands(words, new_run, overrides, request, error)
             raise

@@ -9,6 +9,7 @@ import typer
 
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import check_writable
 
 vbench = typer.Typer(
@@ -22,12 +23,15 @@ def export_(
         Path, typer.Argument(metavar="FOLDER", help="Output folder of `demo-t2v generate`.")
     ],
     out: Annotated[
-        Path, typer.Option(metavar="VBENCH_FOLDER", help="Export folder. Must not exist yet.")
+        Path,
+        typer.Option(
+            metavar=PathMetavar("VBENCH_FOLDER"), help="Export folder. Must not exist yet."
+        ),
     ],
     full_info: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE.json",
+            metavar=PathMetavar("FILE.json"),
             help="Path to VBench_full_info.json, if the videos use VBench's standard prompts.",
         ),
     ] = None,
@@ -43,8 +47,9 @@ def export_(
     suite = PromptSuite.read(full_info) if full_info else None
     with progress_bar("videos", None) as bar:
         export = export_videos(folder, out, suite, bar.advance)
-    for note in list_coverage_warnings(export, suite) if suite else ():
-        typer.echo(f"demo-t2v: {note}", err=True)
+    if suite:
+        for note in list_coverage_warnings(export, suite):
+            typer.echo(f"demo-t2v: {note}", err=True)
     typer.echo("\n".join(build_vbench_commands(export, out)))
 
 
@@ -54,12 +59,14 @@ def import_(
         list[Path], typer.Argument(metavar="FILES", help="VBench's *_eval_results.json files.")
     ],
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE.json", help="Save the results as JSON.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.json"), help="Save the results as JSON."),
     ] = None,
     export: Annotated[
         Path | None,
         typer.Option(
-            metavar="VBENCH_FOLDER", help="Export folder, used to look up prompts, seeds and sizes."
+            metavar=PathMetavar("VBENCH_FOLDER"),
+            help="Export folder, used to look up prompts, seeds and sizes.",
         ),
     ] = None,
     vbench_version: Annotated[

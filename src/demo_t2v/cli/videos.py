@@ -16,6 +16,7 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import report_progress
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.loader import merge_config
+from demo_t2v.config.metavars import OverridesMetavar
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quote_value
@@ -44,7 +45,7 @@ FILE_OPTIONS: Final = dict.fromkeys(PROMPT_FILE_EXTENSIONS, "--prompts") | dict.
 PromptArguments = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[PROMPT] [KEY=VALUE]...",
+        metavar=OverridesMetavar("[PROMPT] [KEY=VALUE]..."),
         help="The prompt in quotes, followed by any config overrides.",
         show_default=False,
     ),

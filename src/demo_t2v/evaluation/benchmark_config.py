@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from demo_t2v.config import InferenceConfig, Option, StrictConfig, canonicalize_keys, load
 from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.base_paths import ASSETS_FOLDER
 from demo_t2v.core.errors import ConfigError, EvaluationError
 from demo_t2v.core.limits import MAX_FRAMES
@@ -39,7 +40,10 @@ class Benchmark(StrictConfig):
     """Increment this when the benchmark changes. Different versions are not comparable."""
     prompts: Annotated[
         OptionalPath,
-        Option("Prompt file as for generate, or MSR-VTT or WebVid annotations.", metavar="FILE"),
+        Option(
+            "Prompt file as for generate, or MSR-VTT or WebVid annotations.",
+            metavar=PathMetavar("FILE"),
+        ),
     ] = None
     num_prompts: _Count | None = None
     """Expected number of prompts. A prompt file with a different number of prompts is rejected."""
@@ -88,7 +92,7 @@ class Benchmark(StrictConfig):
         OptionalPath,
         Option(
             "Folder of real videos. Clips start at the first frame. Requires `resolution`.",
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
         ),
     ] = None
 
@@ -98,31 +102,38 @@ class FeatureExtractorConfig(StrictConfig):
 
     clip: Annotated[
         _OptionalName,
-        Option("CLIP model for CLIPSIM and temporal consistency.", metavar="FOLDER|HUB_ID"),
+        Option(
+            "CLIP model for CLIPSIM and temporal consistency.", metavar=PathMetavar("FOLDER|HUB_ID")
+        ),
     ] = None
     dino: Annotated[
-        _OptionalName, Option("DINOv2 model for subject consistency.", metavar="FOLDER|HUB_ID")
+        _OptionalName,
+        Option("DINOv2 model for subject consistency.", metavar=PathMetavar("FOLDER|HUB_ID")),
     ] = None
     raft: Annotated[
-        OptionalPath, Option("torchvision RAFT weights for the flow metrics.", metavar="FILE")
+        OptionalPath,
+        Option("torchvision RAFT weights for the flow metrics.", metavar=PathMetavar("FILE")),
     ] = None
     inception: Annotated[
         OptionalPath,
         Option(
-            "torch-fidelity InceptionV3 weights for FID, KID and Inception Score.", metavar="FILE"
+            "torch-fidelity InceptionV3 weights for FID, KID and Inception Score.",
+            metavar=PathMetavar("FILE"),
         ),
     ] = None
     clip_fid: Annotated[
-        _OptionalName, Option("CLIP model for FID on CLIP features.", metavar="FOLDER|HUB_ID")
+        _OptionalName,
+        Option("CLIP model for FID on CLIP features.", metavar=PathMetavar("FOLDER|HUB_ID")),
     ] = None
     i3d: Annotated[
         OptionalPath,
         Option(
-            "I3D TorchScript file for FVD. Loading it executes its code.", metavar="FILE|HUB_ID"
+            "I3D TorchScript file for FVD. Loading it executes its code.",
+            metavar=PathMetavar("FILE|HUB_ID"),
         ),
     ] = None
     videomae: Annotated[
-        _OptionalName, Option("VideoMAE model for FVD.", metavar="FOLDER|HUB_ID")
+        _OptionalName, Option("VideoMAE model for FVD.", metavar=PathMetavar("FOLDER|HUB_ID"))
     ] = None
     image_frames: Annotated[
         _Count | None,
@@ -131,7 +142,8 @@ class FeatureExtractorConfig(StrictConfig):
     feature_cache: Annotated[
         OptionalPath,
         Option(
-            "Folder for cached features (benchmarks default to OUT/features).", metavar="FOLDER"
+            "Folder for cached features (benchmarks default to OUT/features).",
+            metavar=PathMetavar("FOLDER"),
         ),
     ] = None
 

@@ -95,7 +95,9 @@ def _iter_outputs(root: Path, is_lora: bool) -> Iterator[RunOutput]:
         for step in [record.step] if record else steps[-1:]:
             if not _has_weights(run.get_checkpoint(step)):
                 yield RunOutput(run.final, run, step, _cut(history, step))
-        for step in steps[:-1] if run.path in attempts else ():
+        if run.path not in attempts:
+            continue
+        for step in steps[:-1]:
             # A run that went back to a checkpoint shares its first steps with an earlier attempt.
             if (step, _cut(history, step)) not in [export[1:] for export in replaced]:
                 replaced.append((run, step, _cut(history, step)))

@@ -131,8 +131,7 @@ def _read_row(row: PromptRow, hashes: Mapping[str, str], missing_names: Collecti
     if row.image:
         name = _get_file_name(row.image)
         image = name if name in missing_names else hashes[row.image]
-    motion = row[2] if len(row) > 2 else None
-    cells = make_cells(motion, row.negative_prompt, image, row.seed)
+    cells = make_cells(row.motion, row.negative_prompt, image, row.seed)
     return _Row(normalize_text(row[1]), row[0], cells)
 
 

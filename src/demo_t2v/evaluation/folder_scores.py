@@ -25,7 +25,7 @@ from demo_t2v.evaluation.generation_settings import build_generation_settings
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics, hash_videos
 from demo_t2v.evaluation.metrics import MOTION_SIMILARITY
-from demo_t2v.evaluation.metrics.metric import Metric
+from demo_t2v.evaluation.metrics.metric import Metric, is_fvd
 from demo_t2v.evaluation.motion_references import MotionReferences
 from demo_t2v.evaluation.report.comparable import suggest_common_rate
 from demo_t2v.evaluation.report.files import format_score_table, write_report, write_report_file
@@ -119,7 +119,7 @@ class FolderScorer:
             real_rates = check_videos(compared, real, real_sampling, lambda: advance(1))
             rates = check_videos(metrics, videos, sampling, lambda: advance(1))
         if sampling:
-            has_fvd = any(metric.name.startswith("FVD") for metric in metrics)
+            has_fvd = any(is_fvd(metric.name) for metric in metrics)
             warn_about_other_rates(rates | real_rates if compared else rates, sampling, has_fvd)
 
     def score(self, item: VideoSet) -> EvaluationResults:

@@ -251,10 +251,12 @@ def _list_scores(
     report: ScoreReport | None, roles: Sequence[str] = ("model", "base")
 ) -> list[tuple[str, str, Mapping[str, Proportion]]]:
     """List (model, split, accuracies) for every split that has videos."""
+    if report is None:
+        return []
     names = {"model": "this model", "base": "base model"}
     return [
         (names[subject.role], f"{split} pairs", compute_accuracies(videos))
-        for subject in (report.subjects if report else ())
+        for subject in report.subjects
         if subject.role in roles
         for split, held_out in PAIRS.items()
         if (videos := subject.select_split(held_out))

@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 import numpy as np
 
 from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.messages import format_count
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video.sampling import ClipSamplingConfig
@@ -161,7 +162,7 @@ class MotionReferences:
             extra, notes = {}, ["there is only one reference, and therefore no value to aim for"]
         notes += self._list_reference_notes(references)
         if skipped := len(videos) - len(scored):
-            notes.append(f"skipped {_count(skipped, 'video')} with too few frames")
+            notes.append(f"skipped {format_count(skipped, 'video')} with too few frames")
         if len(scored) == 1:
             notes.append("a single prompt can misorder models, so use several")
         return replace(summarize_mean(metric, scored), extra=extra, notes=[*notes, _LIMITS_NOTE])
@@ -171,9 +172,9 @@ class MotionReferences:
         if self._total > len(self.clips):
             notes.append(f"uses a seeded selection of {len(self.clips)} of {self._total:,} clips")
         if skipped := len(self.clips) - len(references.motions):
-            notes.append(f"skipped {_count(skipped, 'static or too short reference')}")
+            notes.append(f"skipped {format_count(skipped, 'static or too short reference')}")
         if references.num_short:
-            short = _count(references.num_short, "reference")
+            short = format_count(references.num_short, "reference")
             notes.append(f"the videos last longer than {short}, which can lower the scores")
         return notes
 
@@ -225,7 +226,3 @@ def _score_clip(
     indices, fps = fitted.select_frames(len(clip.stream), Fraction(clip.fps), None)
     motion = describe_motion(clip.stream[indices], fps)
     return fmean(compare_motion(motion, reference) for reference in references)
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number > 1)}"

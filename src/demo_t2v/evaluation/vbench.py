@@ -116,13 +116,14 @@ class PromptSuite:
     def compute_coverage(self, videos: Counter[str]) -> dict[str, PromptCoverage]:
         """Compute each dimension's coverage, given the number of videos per prompt."""
         found = {}
-        for dimension in filter(self.prompts.__contains__, DIMENSIONS):
+        for dimension in DIMENSIONS:
+            if dimension not in self.prompts:
+                continue
             prompts, required = self.prompts[dimension], get_videos_per_prompt(dimension)
             missing = [prompt for prompt in prompts if videos[prompt] < required]
             measured = sum(min(videos[prompt], required) for prompt in prompts)
-            found[dimension] = PromptCoverage(
-                len(prompts), len(missing), [*missing, ""][0], measured
-            )
+            example = missing[0] if missing else ""
+            found[dimension] = PromptCoverage(len(prompts), len(missing), example, measured)
         return found
 
 

@@ -160,11 +160,14 @@ def _build_metric_result(
     dimension: str, score: DimensionScore, export: VBenchExport | None, vbench_version: str | None
 ) -> MetricResult:
     name = f"VBench {dimension.replace('_', ' ')}"
+    prompt_source = "not stated"
+    if export:
+        prompt_source = "VBench's" if export.coverage else "custom"
     depends_on = {
         "package": "vbench",
         "version": vbench_version or "not stated",
         "dimension": dimension,
-        "prompts": "not stated" if not export else "VBench's" if export.coverage else "custom",
+        "prompts": prompt_source,
     }
     if not math.isfinite(score.value):
         return MetricResult(name, None, depends_on, "VBench returned a non-finite value.")
@@ -187,7 +190,9 @@ def _build_metric_result(
     coverage = export.coverage.get(dimension) if export else None
     if coverage and coverage.incomplete:
         notes.append(f"too few videos for {coverage.incomplete} of {coverage.prompts} prompts")
-    videos = coverage.videos if coverage else len(export.videos) if export else 0
+    videos = 0
+    if export:
+        videos = coverage.videos if coverage else len(export.videos)
     # Missing values are expected for flickering, because the static filter drops videos.
     if len(values) < videos and dimension != FLICKERING:
         notes.append(f"{videos - len(values)} of {videos} videos have no value")

@@ -181,5 +181,9 @@ def _shorten_paths(paths: Sequence[str]) -> list[str]:
 def _split_below_home(path: str) -> tuple[str, ...]:
     """Split a path, without the leading parts that could name a user."""
     parsed = PureWindowsPath(path)  # splits at both kinds of slash
-    parts = parsed.parts[3:] if parsed.anchor else parsed.parts[path.startswith("~") :]
+    parts = parsed.parts
+    if parsed.anchor:
+        parts = parts[3:]
+    elif path.startswith("~"):
+        parts = parts[1:]
     return tuple(part for part in parts if part != "..")

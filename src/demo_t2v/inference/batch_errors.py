@@ -21,12 +21,17 @@ class CancelledError(Exception):
 _FATAL: Final = (OSError, CancelledError, torch.AcceleratorError)
 _KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
 """CUDA's error message for a kernel launch with too many blocks."""
-DECODING_NOTE: Final = "The error occurred while decoding, after the last denoising step."
+
+
+def mark_as_decoding_error(error: Exception) -> None:
+    """Record on a pipeline's exception that it was raised after the last denoising step."""
+    vars(error)["is_decoding_error"] = True
+    error.add_note("The error occurred while decoding, after the last denoising step.")
 
 
 def failed_while_decoding(error: Exception) -> bool:
     """Return True if a pipeline raised `error` after its last denoising step."""
-    return DECODING_NOTE in getattr(error, "__notes__", ())
+    return getattr(error, "is_decoding_error", False)
 
 
 def can_retry_with_smaller_batch(error: Exception) -> bool:

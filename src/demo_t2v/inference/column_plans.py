@@ -28,9 +28,11 @@ def find_former_ids(
     """Return the ID under which the comparison in `out` has each numbered job, by its position."""
     jobs = requests[0].jobs
     numbered = [position for position, job in enumerate(jobs) if job.is_numbered]
+    if not numbered:
+        return {}
     ids: dict[int, str] = {}
     taken: set[Job] = set()  # identical rows must not end up with one ID
-    for request, records in _iter_stored_videos(requests, folders, out) if numbered else ():
+    for request, records in _iter_stored_videos(requests, folders, out):
         found = find_stored_ids(request, records)
         for position in numbered:
             name = found.get(request.jobs[position])

@@ -211,6 +211,11 @@ class PromptRow(tuple[str, ...]):
         return row
 
     @property
+    def motion(self) -> str | None:
+        """The row's motion prompt, if it has one."""
+        return self[2] if len(self) > 2 else None
+
+    @property
     def without_motion(self) -> Self:
         """A copy of the row without its motion prompt."""
         return type(self)(self[:2], self.seed, self.negative_prompt, self.image, self.is_numbered)
@@ -283,9 +288,9 @@ def make_jobs(
     jobs = []
     for row in prompts:
         row = row if isinstance(row, PromptRow) else PromptRow(row)
-        name, prompt, motion = (*row, "")[:3]
+        name, prompt = row[:2]
         base_seed = seed if row.seed is None else row.seed
-        motion = motion or default_motion
+        motion = row.motion or default_motion
         negative = row.negative_prompt or config.negative_prompt
         for index in range(repeat):
             job = Job(

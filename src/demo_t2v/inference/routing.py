@@ -124,7 +124,9 @@ def _log_substitutes(substitutes: Collection[SubstitutePrompts]) -> None:
     rewrites = [each for each in substitutes if each.changes]
     if len(rewrites) > _MAX_EXAMPLES:
         differing = sum(each.differs for each in rewrites)
-        effect = f", and {differing:,} of them will look different than described" * bool(differing)
+        effect = ""
+        if differing:
+            effect = f", and {differing:,} of them will look different than described"
         inform(
             f"Rewrote {len(rewrites):,} prompts{effect}. {MANIFEST} records each new prompt as "
             "`substitute` or `substitute_motion`. For example:"

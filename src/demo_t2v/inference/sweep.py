@@ -138,7 +138,7 @@ class Sweep:
     def _order_axes(self) -> list[int]:
         """Order the axes for folder names, which must not depend on the order of `--vary`."""
         keys = ["" if axis is self.run else axis.name for axis in self.axes]
-        return sorted(range(len(keys)), key=keys.__getitem__)
+        return sorted(range(len(keys)), key=lambda index: keys[index])
 
     def _make_config(self, position: Sequence[int]) -> InferenceConfig:
         """Return the config of a combination, without the shared LoRAs."""

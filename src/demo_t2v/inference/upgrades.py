@@ -64,13 +64,18 @@ def upgrade_record(record: dict[str, Any]) -> VideoRecord:
         record["settings"] = _canonicalize_settings(json.dumps(record["settings"]))
     former = []
     if record.get("model_hash") == FORMER_DEFAULT_FINGERPRINT:
-        former += ["model"] if record.get("model") != FORMER_DEFAULT_MODEL else []
+        if record.get("model") != FORMER_DEFAULT_MODEL:
+            former.append("model")
         record["model"] = FORMER_DEFAULT_MODEL
     if "version" not in record and (settings := record.get("settings")):
         is_revised = record.pop("sampling_revision", None) is not None
-        record["version"] = 3 if is_revised else 2 if "flow_shift" in settings else 1
+        if is_revised:
+            record["version"] = 3
+        else:
+            record["version"] = 2 if "flow_shift" in settings else 1
         record["family"] = OTHER_FAMILY if is_revised else DEMO_FAMILY
-        former += [] if "timestep_spacing" in settings else ["timestep_spacing"]
+        if "timestep_spacing" not in settings:
+            former.append("timestep_spacing")
         former.append(ENCODING)  # if there is one, it lacks the position of the chroma samples
         if record["version"] == 1 or "size" in record:  # one shift served all sizes
             former.append("flow_shift")
@@ -133,7 +138,8 @@ def _get_former_experts(file: Path) -> set[str]:
     """Return the transformers that a LoRA applied to when only `high_noise` named an expert."""
     names = ({*_FORMER_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
     levels = next(filter(None, names), {"high", "low"})
-    return {TRANSFORMERS[level == "low"] for level in levels}
+    experts = dict(zip(("high", "low"), TRANSFORMERS, strict=True))
+    return {experts[level] for level in levels}
 
 
 def _was_corrected_in_version_4(request: Request, job: Job) -> bool:

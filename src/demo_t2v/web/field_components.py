@@ -80,7 +80,9 @@ def describe_fields(
             labels["info"] = f"{info} Enter {field.expected}." if field.expected else info
             labels["placeholder"] = default
         if isinstance(field, SpeedField) and field.factors:
-            only = f", and works only for the characters of {FALLBACK_MODEL}" * (selection == AUTO)
+            only = ""
+            if selection == AUTO:
+                only = f", and works only for the characters of {FALLBACK_MODEL}"
             labels["info"] += f" A number multiplies the normal speed{only}."
     return described
 

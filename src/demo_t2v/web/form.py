@@ -269,9 +269,10 @@ class FormSpec:
                 raise RequestError(NO_IMAGE_INPUT)
             if _is_empty(typed["width"]) and _is_empty(typed["height"]):
                 values["width"], values["height"] = self._fit_size_to_image(values["image"])
-        for name in _SAMPLING_FIELDS if values["preset"] else ():
-            if _is_empty(typed[name]) or values[name] is None:
-                values[name] = defaults[name]
+        if values["preset"]:
+            for name in _SAMPLING_FIELDS:
+                if _is_empty(typed[name]) or values[name] is None:
+                    values[name] = defaults[name]
         return values
 
     def _fit_size_to_image(self, image: str) -> list[int]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.config.inference import get_label
-from demo_t2v.core.messages import escape_control_characters, truncate_text
+from demo_t2v.core.messages import escape_control_characters, format_count, truncate_text
 from demo_t2v.web.request import MAX_QUOTED_CHARS, MOTION_TABS, GenerationRequest
 
 HISTORY_LENGTH: Final = 24
@@ -63,7 +63,7 @@ class GenerationResult:
         """A one-line summary of the prompt and the main settings."""
         request, steps = self.request, self.request.options["num_inference_steps"]
         prompt = truncate_text(request.prompt, MAX_QUOTED_CHARS)
-        parts = [prompt, f"seed {request.seed}", f"{steps} step{'s' * (steps != 1)}"]
+        parts = [prompt, f"seed {request.seed}", format_count(steps, "step")]
         if request.model:
             parts.insert(1, request.model)
         if self.missing:
@@ -75,7 +75,8 @@ class GenerationResult:
         elif request.tab == "attention":
             parts.append("attention maps")
         if request.tab in (*MOTION_TABS, "grid"):
-            parts += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
+            if request.motion_prompt:
+                parts.append(f"“{request.motion_prompt}”")
             parts += [
                 f"{get_label(name).lower()} {str(value).removesuffix('.0')}"
                 for name, value in request.changed_motion_controls.items()

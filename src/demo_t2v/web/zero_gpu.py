@@ -62,7 +62,9 @@ def estimate_gpu_seconds(
         sum(window.stop - window.start for window in windows) * config.height * config.width
     )
     guidance = make_guidance(**config.guidance_kwargs)
-    predictions = guidance.max_predictions + (guidance.bypass.value != 0)
+    predictions = guidance.max_predictions
+    if guidance.bypass.value != 0:
+        predictions += 1
     step = _STEP_SECONDS * len(windows) + parameters * pixels * predictions / _THROUGHPUT
     steps = config.num_inference_steps
     if config.scheduler == "heun":  # calls the model twice in every step but the last

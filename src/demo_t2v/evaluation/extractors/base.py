@@ -57,7 +57,7 @@ class VideoFeatureExtractor(ABC):
     """Hash of the weights."""
     preprocessing: Mapping[str, Any]
     """JSON-serializable description of the frame preprocessing."""
-    published: str = ""
+    published_sha256: str = ""
     """SHA-256 prefix of the weights used in published results, or "" to accept any weights."""
     _cache_is_optional = False
     """If True, an inaccessible cache causes a warning instead of an error."""
@@ -105,9 +105,9 @@ class VideoFeatureExtractor(ABC):
     @property
     def notes(self) -> list[str]:
         """Caveats about the weights, to be shown with the results."""
-        if self.sha256.startswith(self.published):
+        if self.sha256.startswith(self.published_sha256):
             return []
-        name, published = self.name, self.published
+        name, published = self.name, self.published_sha256
         return [f"published results use different {name} weights (sha256 prefix {published})"]
 
     def _compute_features(self, clip: VideoClip) -> Features:

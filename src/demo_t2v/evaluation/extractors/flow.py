@@ -121,7 +121,7 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         name = f"RAFT {'large' if raft.large else 'small'}"
         flow = cls(name, raft, depends_on, feature_cache, device)
         if raft.large:
-            flow.published = "22a6c225"
+            flow.published_sha256 = "22a6c225"
         return flow
 
     @property

@@ -43,7 +43,7 @@ class InceptionV3(VideoFeatureExtractor):
         "resize": "299x299, bilinear as TensorFlow 1, without antialiasing",
         "range": "[-1, 1)",
     }
-    published = SHA256[:8]
+    published_sha256 = SHA256[:8]
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ class I3D(VideoFeatureExtractor):
         "resize": "224x224 inside the TorchScript file",
         "range": "[-1, 1]",
     }
-    published = "bec6519f"
+    published_sha256 = "bec6519f"
 
     def __init__(
         self, source: str | Path | None, feature_cache: Path | None = None, device: str = "auto"

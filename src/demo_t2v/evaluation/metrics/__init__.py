@@ -2,6 +2,7 @@
 
 from typing import Final
 
+FVD_NAME: Final = "FVD"
 MOTION_SIMILARITY: Final = "motion similarity"
 """The metric's name. It is defined here so that reports can use it without importing torch."""
 AMONG_REFERENCES: Final = "among references"

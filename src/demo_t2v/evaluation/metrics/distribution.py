@@ -21,6 +21,7 @@ from demo_t2v.evaluation.distances import (
 from demo_t2v.evaluation.extractors.base import extract_clip_features
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.measured_video import MeasuredVideo
+from demo_t2v.evaluation.metrics import FVD_NAME
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.videos import VideoClip
@@ -62,7 +63,7 @@ def summarize_fvd(
 
 
 FVD = Metric(
-    "FVD",
+    FVD_NAME,
     extract_clip_features,
     "lower",
     summarize_fvd,

@@ -9,6 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from demo_t2v.evaluation.measured_video import MeasuredVideo
+from demo_t2v.evaluation.metrics import FVD_NAME
 from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 
 if TYPE_CHECKING:
@@ -88,3 +89,14 @@ def describe_shortage(metric: Metric, prompts: Sequence[str], num_real: int) -> 
 def format_variant_name(metric: str, variant: str) -> str:
     """Append the extractor variant, if any, to a metric name."""
     return f"{metric} ({variant})" if variant else metric
+
+
+def split_variant_name(name: str) -> tuple[str, str]:
+    """Invert `format_variant_name`. Result files identify a metric only by this combined name."""
+    metric, _, variant = name.partition(" (")
+    return metric, variant.removesuffix(")")
+
+
+def is_fvd(name: str) -> bool:
+    """Return True if `name` is that of FVD with any extractor."""
+    return split_variant_name(name)[0] == FVD_NAME

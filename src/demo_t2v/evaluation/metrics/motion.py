@@ -127,7 +127,7 @@ def dynamic_degree(clip: VideoClip, network: FlowStatisticsExtractor) -> float:
     threshold = THRESHOLD * min(clip.stream.shape[1:3]) * max(1, FPS / clip.fps)
     threshold *= interval / target_interval
     needed = max(1, round(MOVING_PAIRS * len(subsampled.stream)))
-    return 100.0 * bool((flow > threshold).sum() >= needed)
+    return 100.0 if (flow > threshold).sum() >= needed else 0.0
 
 
 DYNAMIC_DEGREE = Metric(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -13,7 +12,9 @@ from typing import Any, Final
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import truncate_text
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
+from demo_t2v.evaluation.metrics.metric import is_fvd, split_variant_name
 from demo_t2v.evaluation.report.columns import Column, name_columns
+from demo_t2v.evaluation.report.metric_names import remove_version_label
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.upgrades import do_readers_differ
 from demo_t2v.inference.records import ENCODING
@@ -56,9 +57,9 @@ def collect_comparison_settings(results: EvaluationResults) -> dict[str, Sequenc
         if metric.figure:
             found |= {f"{metric.name}, {key}": [value] for key, value in metric.depends_on.items()}
     variants: dict[str, list[str]] = {}
-    for metric_name, network in (name.split(" (", 1) for name in results.estimates if " (" in name):
-        unversioned = re.sub(r" v\d+$", "", metric_name)  # see `separate_flow_versions`
-        variants.setdefault(f"{unversioned} by", []).append(network.rstrip(")"))
+    for metric_name, network in map(split_variant_name, results.estimates):
+        if network:
+            variants.setdefault(f"{remove_version_label(metric_name)} by", []).append(network)
     found |= {name: values for name, values in variants.items() if len(values) == 1}
     return {
         name: values for name, values in found.items() if None not in values and "" not in values
@@ -166,7 +167,7 @@ def _needs_equal_lengths(one: EvaluationResults, other: EvaluationResults) -> bo
 
 def _both_have_fvd(one: EvaluationResults, other: EvaluationResults) -> bool:
     shared = one.estimates.keys() & other.estimates.keys()
-    return any(name.startswith("FVD") for name in shared)
+    return any(map(is_fvd, shared))
 
 
 def _find_video(results: EvaluationResults, key: str, value: float) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -75,6 +76,11 @@ def _get_flow_version(results: EvaluationResults) -> int:
 def _label_version(results: EvaluationResults, version: int) -> EvaluationResults:
     """Add the version to the flow metrics' names, as in `flow score v1 (Lucas-Kanade)`."""
     return _replace_in_names(results, f" ({DEFAULT_FLOW})", f" v{version} ({DEFAULT_FLOW})")
+
+
+def remove_version_label(metric: str) -> str:
+    """Remove the version that `separate_flow_versions` added to a name without its variant."""
+    return re.sub(r" v\d+$", "", metric)
 
 
 def separate_motion_references(

@@ -122,7 +122,7 @@ def _choose_pairs(
     while len(pairs) < count:
         for motion in [m for m in MOTIONS if remaining[m]][: count - len(pairs)]:
             rng.shuffle(remaining[motion])
-            object_name = min(remaining[motion], key=uses.__getitem__)
+            object_name = min(remaining[motion], key=lambda name: uses[name])
             remaining[motion].remove(object_name)
             uses[object_name] += 1
             pairs.append((object_name, motion))

@@ -131,7 +131,9 @@ class SourceScores:
         }
         metrics = []
         for split, videos in splits.items():
-            for criterion, accuracy in compute_accuracies(videos).items() if videos else ():
+            if not videos:
+                continue
+            for criterion, accuracy in compute_accuracies(videos).items():
                 name = f"{criterion} right, {split} pairs (%)"
                 metrics.append(MetricResult(name, accuracy.to_estimate(100), {}, better="higher"))
         rows = []

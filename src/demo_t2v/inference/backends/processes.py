@@ -179,8 +179,9 @@ class Coordinator:
             raise OtherProcessError
         if not work["mark"]:  # rank 0 may host the store, so it must be the last to exit
             self._set(f"begun/{self.rank}", True)
-            for rank in range(self.world) if self.is_main else ():
-                self._get(f"begun/{rank}")
+            if self.is_main:
+                for rank in range(self.world):
+                    self._get(f"begun/{rank}")
         pairs = zip(dict.fromkeys(request.jobs), work["videos"], strict=True)
         return Plan(
             request.shared, {job: PlannedVideo(*video) for job, video in pairs}, *work["rest"]

@@ -110,9 +110,10 @@ class GenerationActor:
 
     def __call__(self, rows: Mapping[str, NDArray[Any]]) -> dict[str, list[str]]:
         """Generate the batches listed in the `batch` column and return one result row per job."""
-        for index in () if self.has_failed else map(int, rows["batch"]):
-            task = f"generating {quote_value(self.batches[index][0].prompt[:60])}"
-            self._attempt(partial(self._run_batch, index), task, index)
+        if not self.has_failed:
+            for index in map(int, rows["batch"]):
+                task = f"generating {quote_value(self.batches[index][0].prompt[:60])}"
+                self._attempt(partial(self._run_batch, index), task, index)
         results = [json.dumps(row) for row in self.rows]
         self.rows.clear()
         return {"result": results}

@@ -122,7 +122,8 @@ class Grammar:
         verb = self.verbs.get(f"{motion.action} {motion.direction}")
         if verb is None:
             verb = self.verbs[motion.action]
-            verb += f" to the {motion.direction}" if motion.direction else ""
+            if motion.direction:
+                verb += f" to the {motion.direction}"
         return f"{verb} {motion.speed}" if motion.speed and motion.action != "stand" else verb
 
 

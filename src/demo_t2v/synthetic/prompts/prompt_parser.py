@@ -472,7 +472,9 @@ def _choose_role(
     if action and character:
         is_verb = is_participle or (has_subject and word.endswith("s"))
         return "action" if is_verb or (action.known and not character.known) else "character"
-    return "action" if action else "character" if character else None
+    if action:
+        return "action"
+    return "character" if character else None
 
 
 def _find_head_noun(nouns: Sequence[_PhraseMatch]) -> LexiconEntry | None:

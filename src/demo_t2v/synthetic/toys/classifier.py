@@ -109,7 +109,7 @@ def classify_action(
     """Find the action that best matches a character's track in frames [start, end)."""
     track = match.track[start:end]
     deviations = _measure_deviations(match.figure, track, match.lost[start:end], strict)
-    best = min(deviations, key=deviations.__getitem__)
+    best = min(deviations, key=lambda act: deviations[act])
     limit = deviations[best] + TIE_MARGIN
     alike = frozenset(act.action for act, deviation in deviations.items() if deviation <= limit)
     return RecognizedAction(
@@ -209,4 +209,6 @@ def _estimate_direction(track: Track) -> Direction:
     `GRID` unit per frame.
     """
     velocity = (track.x[-1] - track.x[0]) / max(1, len(track) - 1) / GRID
-    return "" if abs(velocity) < 0.3 else "left" if velocity < 0 else "right"
+    if abs(velocity) < 0.3:
+        return ""
+    return "left" if velocity < 0 else "right"

@@ -133,7 +133,12 @@ def sample_decomposed_clip(
     starts = [act.start for act in acts]
     # A caption with "..., then ..." has no frame number, so use it only if the action changes in
     # the middle of the clip.
-    p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
+    if len(acts) == 1:
+        p_caption = P_CAPTION
+    elif starts[1:] == [frames // 2]:
+        p_caption = P_CAPTION / 2
+    else:
+        p_caption = 0.0
     if not has_action or rng.random() < p_caption:
         # The motion prompt often names a random scene, which forces the model to take the scene
         # from the content prompt.

@@ -143,7 +143,7 @@ def _extract_neighborhoods(masks: NDArray[np.bool_], size: int) -> NDArray[np.bo
 def _find_missing_frames(present: NDArray[np.bool_], inside: Floats) -> tuple[int, ...]:
     """Return the frames in which the character is missing, excluding exits through an edge."""
     missing: list[int] = []
-    for is_present, group in groupby(range(len(present)), key=present.__getitem__):
+    for is_present, group in groupby(range(len(present)), key=lambda frame: present[frame]):
         if is_present:
             continue
         gap = list(group)

@@ -141,7 +141,8 @@ def _score_poses(windows: Floats, name: str) -> Floats:
 @cache
 def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
     """List a character's poses. The coarse search skips every other sprite of an animation loop."""
-    character, step = CHARACTERS[name], 1 + (resolution == COARSE)
+    character = CHARACTERS[name]
+    step = 2 if resolution == COARSE else 1
     turning_loop = get_animation(character, "turn").loop
     poses = []
     for loop, length in character.loops.items():
