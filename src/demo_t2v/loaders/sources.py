@@ -1,6 +1,6 @@
 """Locate a model or a weight file by name, without importing torch.
 
-`locate` is the first of the three steps from a name to a model. `resolve` has the other two.
+`locate` is the first of the three steps from a name to a model. `weights.resolve` has the rest.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Go from a model's name to its files in three steps: locate, inspect and fetch.
 
-`sources.locate` decides what a name refers to. The checks run on the configs and tensor headers,
-before any weights are downloaded or converted. Loading is `ModelInfo.load`.
+`loaders.sources.locate` decides what a name refers to. The checks run on the configs and tensor
+headers, before any weights are downloaded or converted. Loading is `ModelInfo.load`.
 """
 
 from __future__ import annotations
