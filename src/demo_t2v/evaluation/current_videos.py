@@ -22,11 +22,11 @@ from typing import NamedTuple
 
 from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.videos import VideoSource
+from demo_t2v.inference.input_images import hash_image
 from demo_t2v.inference.jobs import PromptRow
 from demo_t2v.inference.records import normalize_text
 from demo_t2v.inference.row_identity import (
     RowCells,
-    hash_image,
     list_row_ids,
     make_cells,
     read_own_cells,

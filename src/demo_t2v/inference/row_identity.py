@@ -8,10 +8,8 @@ content, so its name may change. `generate` uses this to find the videos that it
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.inference.records import join_timeline, normalize_text
 from demo_t2v.inference.upgrades import convert_float_id
 
@@ -56,11 +54,6 @@ def list_row_ids(record: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the IDs that a video's row can have today: the recorded one and its upgrade."""
     name = record.get("id", "")
     return name, convert_float_id(name)
-
-
-def hash_image(path: Path) -> str:
-    """Return the `image_hash` of an input image. Raises OSError if the file is unreadable."""
-    return hash_path(path)[:16]
 
 
 def _normalize_cell(value: object) -> str | None:
