@@ -145,5 +145,5 @@ def test_synthetic_scores_refuse_a_mix_among_the_scored_videos(tmp_path):
 @pytest.mark.parametrize(("key", "count"), [("seed", 1), ("guidance_scale", 50)])
 def test_each_command_is_compared_with_few_others(key, count):
     with patch.object(video_groups, "find_differences", wraps=find_differences) as compare:
-        assert len(group(*(record(settings={key: n}) for n in range(50)))) == count
+        assert len(group(*(record(settings={key: n}) for n in range(1, 51)))) == count
     assert compare.call_count <= 50

@@ -15,8 +15,9 @@ from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import encode_gif
-from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid, wrap_text
+from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid
 from demo_t2v.visualization.normalized_flow import estimate_flow
+from demo_t2v.visualization.text import wrap_text
 
 HEIGHT: Final = 160
 """Default height of an enlarged frame, in pixels."""

@@ -103,7 +103,9 @@ def _describe_fields_without_effect(
     fields = request.form.fields if request.form else {}
     typed = {name for name in request.options if str(fields.get(name) or "").strip()}
     if config.motion_strength == 0:
-        names = [name for name in _NEED_MOTION_BRANCH if name in typed and getattr(config, name)]
+        names: list[str] = [
+            name for name in _NEED_MOTION_BRANCH if name in typed and getattr(config, name)
+        ]
         if request.motion_prompt:
             names.insert(0, "motion_prompt")
         elif get_built_in_name(config.model) == "toys":  # it also reads the speed from the prompt
