@@ -20,8 +20,9 @@ from typing import Any
 import typer
 
 from demo_t2v.cli import app
+from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.cli.flag_names import normalize_flag
-from demo_t2v.cli.terminal import handle_cli_errors, protect_standard_streams
+from demo_t2v.cli.streams import protect_standard_streams
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.deepspeed_launcher import run_deepspeed
@@ -161,7 +162,7 @@ def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
     # These imports take seconds, so they run after the signal handlers are installed.
     from demo_t2v.inference.prompt_files import read_prompts
-    from demo_t2v.weights.fingerprint import log_only_conversions
+    from demo_t2v.loaders.fingerprint import log_only_conversions
     from demo_t2v.weights.resolve import resolve_for_config
 
     others, overrides, resume = extract_overrides(args)

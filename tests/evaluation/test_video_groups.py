@@ -61,6 +61,7 @@ def test_a_model_that_was_retrained_in_place_forms_a_group():
         record(settings={"seed": 5, "format": "gif", "dtype": "float16"}),
         record(settings={"vae_tiling": "max_memory", "fp8": "max_memory", "encoding": "x"}),
         record(model="./tiny/"),
+        record(settings={"motion_guidance_scale": USUAL["guidance_scale"]}),
         record(id="2", motion="jumps", negative_prompt="dark", image="a.png", image_hash="ab"),
         record() | {"settings": {key: USUAL[key] for key in USUAL.keys() - {"flow_shift"}}},
     ],
@@ -144,5 +145,5 @@ def test_synthetic_scores_refuse_a_mix_among_the_scored_videos(tmp_path):
 @pytest.mark.parametrize(("key", "count"), [("seed", 1), ("guidance_scale", 50)])
 def test_each_command_is_compared_with_few_others(key, count):
     with patch.object(video_groups, "find_differences", wraps=find_differences) as compare:
-        assert len(group(*(record(settings={key: n}) for n in range(50)))) == count
+        assert len(group(*(record(settings={key: n}) for n in range(1, 51)))) == count
     assert compare.call_count <= 50

@@ -11,9 +11,11 @@ import typer
 from typer.core import TyperGroup
 
 from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit_options
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import run_workload
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.config.inference import get_inference_options, get_schema_options
+from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.errors import CommandStopped, EvaluationError
 from demo_t2v.evaluation.benchmark_config import (
     FIXED,
@@ -26,7 +28,7 @@ from demo_t2v.evaluation.benchmark_config import (
 )
 from demo_t2v.evaluation.errors import UnreadableVideoError
 from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 
 _COMMAND: Final = "protocol"
 _OPTIONS: Final = get_schema_options(BenchmarkConfig)
@@ -63,7 +65,7 @@ def protocol(
     overrides: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[KEY=VALUE]...",
+            metavar=OverridesMetavar("[KEY=VALUE]..."),
             help="Benchmark and generation settings, except prompt, out, format and infer_dataset.",
             show_default=False,
         ),
@@ -72,7 +74,7 @@ def protocol(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR",
+            metavar=PathMetavar("DIR"),
             show_default="outputs/BENCHMARK",
             help="Output folder for videos, features and results.",
         ),

@@ -14,6 +14,7 @@ import typer
 from demo_t2v.cli.compare_results import make_scorer, write_results
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.options import ConfigFile, Overwrite, add_config_options
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import show_progress
 from demo_t2v.cli.scoring import (
     METRIC_OPTIONS,
@@ -21,7 +22,6 @@ from demo_t2v.cli.scoring import (
     Resolution,
     pop_metric_options,
 )
-from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.cli.videos import (
     PromptArguments,
     PromptOption,
@@ -32,6 +32,7 @@ from demo_t2v.cli.videos import (
 )
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name, slugify
 from demo_t2v.core.launch import get_world_size
@@ -73,7 +74,7 @@ def compare(
     run: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             help="Compare a training run's base model, up to four checkpoints and final weights.",
         ),
     ] = None,
@@ -81,7 +82,7 @@ def compare(
     out: Annotated[
         str | None,
         typer.Option(
-            metavar="FOLDER",
+            metavar=PathMetavar("FOLDER"),
             show_default="outputs/compare-NAME-PROMPTS",
             help="Folder for the videos, scores and report.",
         ),
@@ -165,8 +166,11 @@ def _generate_columns(comparison: Comparison) -> None:
             with show_progress(work, label=truncate_text(label, _MAX_BAR_LABEL)) as display:
                 work.run(display)
         summary = work.summarize()
-        counts = [f"{len(summary.videos)} generated in {time.monotonic() - began:.0f} s"]
-        counts = counts * bool(work.missing) + [f"{summary.skipped} reused"] * bool(summary.skipped)
+        counts = []
+        if work.missing:
+            counts.append(f"{len(summary.videos)} generated in {time.monotonic() - began:.0f} s")
+        if summary.skipped:
+            counts.append(f"{summary.skipped} reused")
         typer.echo(f"{label}: {', '.join(counts)} ({work.folder.path.as_posix()})", err=True)
         if summary.problem:
             problems.append(f"{column.label}: {summary.problem}")

@@ -10,18 +10,20 @@ import typer
 from rich.table import Table
 
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
+from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.synthetic.default_model import select_default_model
+from demo_t2v.loaders.base_model import select_weights_version
+from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.synthetic import DEFAULT_DATASET
-from demo_t2v.weights.base_model import select_weights_version
-from demo_t2v.weights.model_folder import DEFAULT_MODEL
 from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:
@@ -53,19 +55,22 @@ def disentanglement(
     variant: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="KEY=VALUE ...",
+            metavar=OverridesMetavar("KEY=VALUE ..."),
             help="Also measure with these overrides, such as motion_strength=2 or "
             "model=NAME. Repeatable.",
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE.json", help="Save the report to this file.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.json"), help="Save the report to this file."),
     ] = None,
     grid: Annotated[
-        Path | None, typer.Option(metavar="FILE.png", help="Save the video grids as an image.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.png"), help="Save the video grids as an image."),
     ] = None,
     plot: Annotated[
-        Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart of the accuracies.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE.png"), help="Save a bar chart of the accuracies."),
     ] = None,
     **options: Any,
 ) -> None:
@@ -98,7 +103,7 @@ def disentanglement(
         save_variants,
     )
     from demo_t2v.evaluation.synthetic.scoring import resolve_scoring_config
-    from demo_t2v.inference.runner import Runner
+    from demo_t2v.inference.model_loading import plan_and_load
     from demo_t2v.synthetic.dataset import find_model_dataset
 
     if out is not None:
@@ -113,7 +118,7 @@ def disentanglement(
         with progress_bar("videos", num_grids * contents * motions) as bar:
             for name, model in models.items():
                 with prefix_errors(name):
-                    runner = Runner.plan_and_load(model, resolved[name])
+                    runner = plan_and_load(model, resolved[name])
                     dataset = find_model_dataset(model.folder)
                     grids = measure_disentanglement(
                         runner,

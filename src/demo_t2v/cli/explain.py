@@ -13,9 +13,10 @@ from demo_t2v.cli.options import (
     check_png_path,
     load_flags,
 )
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import inform
@@ -31,7 +32,7 @@ from demo_t2v.inference.synthetic.default_model import (
     route_prompt,
 )
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb, warn_about_size
-from demo_t2v.weights.base_model import select_weights_version
+from demo_t2v.loaders.base_model import select_weights_version
 from demo_t2v.weights.resolve import resolve
 
 _DEFAULT_OUT: Final = Path("explanation.png")
@@ -61,7 +62,7 @@ def explain(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE.png",
+            metavar=PathMetavar("FILE.png"),
             help="Output image. Default: explanation.png, with a suffix if that name is taken.",
         ),
     ] = None,
@@ -90,14 +91,14 @@ def explain(
     check_speed([job], model)
 
     with progress_bar("loading the model", None):
-        from demo_t2v.inference.runner import Runner
+        from demo_t2v.inference.model_loading import plan_and_load
         from demo_t2v.visualization import explanation
 
         check_png_path("--out", out or _DEFAULT_OUT)
         explanation.check_explainable(model, config, job, against, video is not None)
         warn_about_size(model, config, jobs=[job])
         frames = None if video is None else explanation.read_clip(video, config)
-        runner = Runner.plan_and_load(model, config)
+        runner = plan_and_load(model, config)
     if frames is None:
         with progress_bar("steps", 2 * config.num_inference_steps) as bar:
             result = explanation.explain_prompt(runner, job, against, bar.advance)

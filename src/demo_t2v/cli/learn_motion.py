@@ -8,10 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from demo_t2v.cli.errors import advise_on_device_errors
 from demo_t2v.cli.options import add_config_options, drop_none, load_flags
-from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.streams import reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.limits import MAX_TRAINING_STEPS
 from demo_t2v.core.messages import inform
 from demo_t2v.inference.routing import find_video_model
@@ -21,8 +24,8 @@ from demo_t2v.inference.synthetic.default_model import (
     get_built_in_model_option,
     route_prompt,
 )
-from demo_t2v.weights.fingerprint import get_cache_root
-from demo_t2v.weights.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.loaders.built_in import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:
@@ -50,7 +53,8 @@ def learn_motion(
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Output file. Default: NAME.safetensors.")
+        Path | None,
+        typer.Option(metavar=PathMetavar("FILE"), help="Output file. Default: NAME.safetensors."),
     ] = None,
     steps: Annotated[
         int | None,

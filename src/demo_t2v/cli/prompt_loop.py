@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import handle_cli_errors, limit_repeated_warnings, progress_bar
+from demo_t2v.cli.errors import handle_cli_errors
+from demo_t2v.cli.progress import progress_bar
+from demo_t2v.cli.repeated_warnings import limit_repeated_warnings
 from demo_t2v.cli.videos import build_inference_config, generate_videos, is_override
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options
@@ -54,7 +56,9 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
         import_module("readline")
     typer.echo("Enter a prompt, optionally followed by options, such as: a dog runs --seed 3")
     typer.echo("Options carry over to later prompts. Enter `help`, or an empty line to quit.")
-    import_thread = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
+    import_thread = Thread(
+        target=import_module, args=("demo_t2v.inference.model_loading",), daemon=True
+    )
     import_thread.start()  # import torch while the user types
     initial, code = settings, 0
     loaded: dict[str, Runner] = {}

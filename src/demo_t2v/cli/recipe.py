@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TextIO
 
 import typer
 
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.progress import progress_bar
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.shell import join_command
@@ -52,7 +52,8 @@ def train_from_scratch(
             _show_training_clips(last, out)
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
     prompts = getattr(last, "preview_prompts", ())
-    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", final.as_posix()]
+    prompt = prompts[0] if prompts else "PROMPT"
+    command = ["demo-t2v", "generate", prompt, "--model", final.as_posix()]
     command += list_fps_options(last)
     typer.echo(f"To generate a video, run: {join_command(command)}", err=True)
 

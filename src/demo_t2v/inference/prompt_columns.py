@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.data.tables import Record, normalize_column_name
+from demo_t2v.data.tables import TableRow, normalize_column_name
 from demo_t2v.data.tables.columns import PROMPT_COLUMNS
 
 EMPTY_VALUES: Final = ("", "-", "\u2013", "\u2014", "n/a", "na", "nan", "none", "null")
@@ -47,7 +47,7 @@ _NOT_A_TYPO: Final = re.compile(r"seen|\w*(idx|uid|\d)|prompt_\w\w")
 """Ordinary column names that are one character away from a known one, such as `video_uid`."""
 
 
-def check_no_ignored_requests(records: Iterable[Record], table: str) -> None:
+def check_no_ignored_requests(records: Iterable[TableRow], table: str) -> None:
     """Raise UserError if a sampling option's column or a misspelled column has a value."""
     for record in records:  # each JSON record has its own header
         if {"settings", "sha256"} <= {*record.header}:  # a manifest describes finished videos

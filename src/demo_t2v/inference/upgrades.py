@@ -27,19 +27,20 @@ from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.records import (
     DEMO_FAMILY,
     ENCODING,
+    LORA_SCALING,
     OTHER_FAMILY,
     SUBSTITUTES,
     VideoRecord,
     find_differences,
     get_effective_settings,
 )
-from demo_t2v.weights.model_folder import (
+from demo_t2v.loaders.built_in import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_FINGERPRINT,
     FORMER_DEFAULT_MODEL,
 )
-from demo_t2v.weights.readers import read_json_object
+from demo_t2v.loaders.readers import read_json_object
 
 if TYPE_CHECKING:
     from demo_t2v.inference.request import Request
@@ -63,13 +64,18 @@ def upgrade_record(record: dict[str, Any]) -> VideoRecord:
         record["settings"] = _canonicalize_settings(json.dumps(record["settings"]))
     former = []
     if record.get("model_hash") == FORMER_DEFAULT_FINGERPRINT:
-        former += ["model"] if record.get("model") != FORMER_DEFAULT_MODEL else []
+        if record.get("model") != FORMER_DEFAULT_MODEL:
+            former.append("model")
         record["model"] = FORMER_DEFAULT_MODEL
     if "version" not in record and (settings := record.get("settings")):
         is_revised = record.pop("sampling_revision", None) is not None
-        record["version"] = 3 if is_revised else 2 if "flow_shift" in settings else 1
+        if is_revised:
+            record["version"] = 3
+        else:
+            record["version"] = 2 if "flow_shift" in settings else 1
         record["family"] = OTHER_FAMILY if is_revised else DEMO_FAMILY
-        former += [] if "timestep_spacing" in settings else ["timestep_spacing"]
+        if "timestep_spacing" not in settings:
+            former.append("timestep_spacing")
         former.append(ENCODING)  # if there is one, it lacks the position of the chroma samples
         if record["version"] == 1 or "size" in record:  # one shift served all sizes
             former.append("flow_shift")
@@ -132,7 +138,8 @@ def _get_former_experts(file: Path) -> set[str]:
     """Return the transformers that a LoRA applied to when only `high_noise` named an expert."""
     names = ({*_FORMER_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
     levels = next(filter(None, names), {"high", "low"})
-    return {TRANSFORMERS[level == "low"] for level in levels}
+    experts = dict(zip(("high", "low"), TRANSFORMERS, strict=True))
+    return {experts[level] for level in levels}
 
 
 def _was_corrected_in_version_4(request: Request, job: Job) -> bool:
@@ -177,6 +184,12 @@ def is_former_result(
         former.add("flow_shift")
     if record.get("version", 0) < 5 and request.model.checkpoint_defaults:
         former |= _find_unrecognized_defaults(record, request)
+    if (
+        record.get("version", 0) < 5
+        and LORA_SCALING in differences
+        and _lacks_peft_configs(request)
+    ):
+        former.add(LORA_SCALING)  # it used to cover any config near the LoRA, even an unused one
     former -= {key for key, value in request.given if value is not None and key != "model"}
     if request.model.folder != BUILT_IN[DEFAULT_MODEL]:
         former.discard("model")
@@ -190,6 +203,13 @@ def is_former_result(
             former |= {"model", "speed_calibration"}
             differences = find_differences(get_effective_settings(record), settings)
     return former.issuperset(differences)
+
+
+def _lacks_peft_configs(request: Request) -> bool:
+    """Return True if none of the request's LoRAs gets its alpha from an `adapter_config.json`."""
+    from demo_t2v.loaders.lora.files import find_lora_file, find_peft_config  # imports torch
+
+    return not any(find_peft_config(find_lora_file(lora.source)) for lora in request.config.loras)
 
 
 def _find_unrecognized_defaults(record: VideoRecord, request: Request) -> set[str]:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.runner import CancelledError
+from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.web.examples import ShownExample
 from demo_t2v.web.form_events import FormEvents, open_tab, shorten_inputs
 from demo_t2v.web.guard import get_refusal, has_progress_stream
@@ -257,7 +257,7 @@ class RequestEvents:
         runs = []
         inputs: list[Any]
         for tab, button in layout.submit_buttons.items():
-            inputs = [model, *(layout.grid_prompts if tab == "grid" else prompts)]
+            inputs: list[Any] = [model, *(layout.grid_prompts if tab == "grid" else prompts)]
             runs.append(self._connect_button(button, self._bind_tab(tab), inputs))
         for button in layout.example_prompts:
             inputs = [model, button, layout.motion_prompt]

@@ -13,16 +13,12 @@ from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import check_dtype
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.messages import silence_library_logs, warn_once
+from demo_t2v.loaders.components import DTYPE
+from demo_t2v.loaders.model_folder import infer_variant, list_component_folders
+from demo_t2v.loaders.offloading import check_offload, enable_group_offload, enable_model_offload
+from demo_t2v.loaders.weight_variants import check_safetensors, list_variant_weight_files
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.custom_weights import ValidatedLora, apply_loras
-from demo_t2v.weights.model_folder import (
-    DTYPE,
-    check_safetensors,
-    infer_variant,
-    list_component_folders,
-    list_variant_weight_files,
-)
-from demo_t2v.weights.offloading import check_offload, enable_group_offload, enable_model_offload
 from demo_t2v.weights.single_file import TransformerFile, load_connectors, load_single_file
 
 if TYPE_CHECKING:
@@ -117,14 +113,20 @@ def load_backbone(
         if file.has_connectors:
             load_connectors(file, pipeline.connectors)
     apply_loras(pipeline, loras)  # before casting, or peft would store the LoRAs in fp8 too
-    for name, transformer in pipeline.transformers.items() if fp8 else ():
-        if name in files and files[name].quantized_bytes:
-            warn_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
-        else:
-            transformer.enable_layerwise_casting(torch.float8_e4m3fn, getattr(torch, precision))
+    if fp8:
+        _store_in_fp8(pipeline, files, getattr(torch, precision))
     if vae_tiling:
         pipeline.vae.enable_tiling()
     return pipeline
+
+
+def _store_in_fp8(pipeline: Any, files: Mapping[str, TransformerFile], dtype: torch.dtype) -> None:
+    """Store the weights of the unquantized transformers in fp8, and compute in `dtype`."""
+    for name, transformer in pipeline.transformers.items():
+        if name in files and files[name].quantized_bytes:
+            warn_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
+        else:
+            transformer.enable_layerwise_casting(torch.float8_e4m3fn, dtype)
 
 
 def move_to_device(pipeline: DemoPipeline | MotionPromptMixin, device: str, offload: str) -> None:

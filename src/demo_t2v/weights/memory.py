@@ -21,14 +21,19 @@ from demo_t2v.backbones.activations import (
     DENOISING_COMPONENTS,
     ITEM_BYTES,
     TEXT_COMPONENTS,
-    TEXT_ENCODER,
     BatchSpec,
     ComponentInfo,
     ComponentInfos,
 )
 from demo_t2v.backbones.specs import get_spec_for_components
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, Offload, ResolvedConfig
+from demo_t2v.config.inference import (
+    CHOSEN_BY_PLANNER,
+    TEXT_ENCODER,
+    TRANSFORMERS,
+    Offload,
+    ResolvedConfig,
+)
 from demo_t2v.core.devices import (
     SHARED_MEMORY,
     get_device_name_and_memory,
@@ -46,14 +51,10 @@ from demo_t2v.core.launch import get_local_world_size
 from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.loaders.model_folder import infer_variant, iter_components
+from demo_t2v.loaders.weight_variants import check_safetensors, list_variant_weight_files
 from demo_t2v.weights.memory_bounds import count_converted_bytes, count_min_activation_bytes
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.model_folder import (
-    check_safetensors,
-    infer_variant,
-    iter_components,
-    list_variant_weight_files,
-)
 
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Memory needed in addition to weights and activations, in bytes, by device type.
@@ -135,7 +136,7 @@ def collect_component_infos(
     infos = {name: _build_component_info(model, name, kinds[name]) for name in names}
     if config is None or not (model.is_demo and config.loras):
         return infos
-    from demo_t2v.weights.lora.demo_keys import count_lora_parameters  # imports diffusers
+    from demo_t2v.loaders.lora.demo_keys import count_lora_parameters  # imports diffusers
 
     counts = count_lora_parameters([lora.source for lora in config.loras])
     return {name: replace(info, lora_parameters=counts[name]) for name, info in infos.items()}
@@ -210,9 +211,8 @@ def estimate_peak_memory(
         in_float32 = name in get_spec_for_components(networks).float32_components
         item = ITEM_BYTES["float32"] if in_float32 else request.item
         weights[name] = _estimate_device_weights(network, item, plan)
-        if request.is_float16 and network.overflowing_parameters:
-            is_whole = plan.offload in ("none", "model")
-            weights[name] += 2 * network.overflowing_parameters * is_whole
+        if request.is_float16 and plan.offload in ("none", "model"):
+            weights[name] += 2 * network.overflowing_parameters
         needs[name] = active[name] * OVERHEAD[kind]
         if (plan.offload, name) == ("sequential", "unet"):
             # The largest layers run at a low resolution, where the activations are smaller.
@@ -451,8 +451,9 @@ def check_weights_fit(name: str, size: int, allocated: int, precision: str) -> N
     """
     if problem := describe_ram_shortage(name, size, precision):
         if exceeds_memory(allocated, get_ram_and_swap()):
-            mapped = " On a CPU, --dtype float32 reads float32 files from disk as needed."
-            raise ModelError(problem + mapped * (precision == "bfloat16"))
+            if precision == "bfloat16":
+                problem += " On a CPU, --dtype float32 reads float32 files from disk as needed."
+            raise ModelError(problem)
         warn_once(f"{problem} Continuing, because the weights may be read from disk as needed.")
 
 

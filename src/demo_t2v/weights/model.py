@@ -27,6 +27,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import (
     PRESETS,
     SET_BY_PRESET,
+    SPACED_SCHEDULERS,
     TRANSFORMERS,
     Offload,
     Preset,
@@ -47,17 +48,18 @@ from demo_t2v.diffusion.guidance import (
     NO_MOTION_BRANCH,
     make_guidance,
 )
-from demo_t2v.weights.adapted import get_base_model_folder, read_adapted_defaults
+from demo_t2v.loaders.adapted import get_base_model_folder, read_adapted_defaults
+from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.fingerprint import compute_fingerprint
+from demo_t2v.loaders.model_folder import get_pipeline_class_name
+from demo_t2v.loaders.model_properties import ModelProperties
+from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.weights.checkpoint_defaults import (
     CheckpointDefaults,
     find_checkpoint_defaults,
     find_dev_defaults,
     find_lora_defaults,
 )
-from demo_t2v.weights.fingerprint import compute_fingerprint
-from demo_t2v.weights.model_folder import BUILT_IN, get_pipeline_class_name
-from demo_t2v.weights.model_properties import ModelProperties
-from demo_t2v.weights.readers import read_json_object
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -75,8 +77,6 @@ _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
 """Options that cause a warning rather than an error when the model does not support them."""
 _MIN_LARGE_WIDTH: Final = 1024
 """Narrower denoisers are fast enough on a CPU to keep the precision of float32."""
-_SPACED_SCHEDULERS: Final = ("euler", "heun")
-"""The flow-matching schedulers whose noise levels depend on the `timestep_spacing` setting."""
 _MAX_SHIFTED_STEPS: Final = 1e6
 """Shifted noise levels are 1 / (shift * steps) apart, which float32 must be able to resolve."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
@@ -153,18 +153,22 @@ class ModelInfo:
         from demo_t2v.weights.custom_weights import find_custom_weights  # imports torch
 
         loras, files = find_custom_weights(self.name, self.folder, self.index, config)
-        for file in files.values() if self.spec.family == LTX.family else ():
-            if file.vae_width and file.vae_width != self.autoencoder["block_out_channels"][-1]:
-                raise ModelError(
-                    f"{file.path} includes a different VAE than {self.name}. Set --model to the "
-                    "file's version of LTX-Video, or to version 0.9.5 for a later 2B file."
-                )
+        if self.spec.family == LTX.family:
+            for file in files.values():
+                self._check_ltx_vae(file)
         transformer = files.get(self.spec.denoiser)
         path = transformer.path if transformer else None
         recognized = find_checkpoint_defaults(self.index, self.name, path)
         if recognized is None and path and self.spec is LTX2:
             recognized = find_dev_defaults(path, self.denoiser, self.scheduler)
         return replace(self, loras=loras, single_files=files, checkpoint_defaults=recognized)
+
+    def _check_ltx_vae(self, file: TransformerFile) -> None:
+        if file.vae_width and file.vae_width != self.autoencoder["block_out_channels"][-1]:
+            raise ModelError(
+                f"{file.path} includes a different VAE than {self.name}. Set --model to the "
+                "file's version of LTX-Video, or to version 0.9.5 for a later 2B file."
+            )
 
     @property
     def public_name(self) -> str:
@@ -288,7 +292,7 @@ class ModelInfo:
         }
         changes = {key: value for key, value in values.items() if getattr(config, key) is None}
         changes["preset"] = None
-        if self.spec.flow_matching and config.scheduler in _SPACED_SCHEDULERS:
+        if self.spec.flow_matching and config.scheduler in SPACED_SCHEDULERS:
             changes["timestep_spacing"] = config.timestep_spacing or "trailing"
         elif config.timestep_spacing is not None:
             raise ConfigError(

@@ -33,10 +33,11 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.weights.model_folder import list_component_weight_files, load_component
-from demo_t2v.weights.readers import read_json_object
+from demo_t2v.loaders.components import load_component
+from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.sources import is_hub_id
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.weights.resolve import resolve_component
-from demo_t2v.weights.sources import is_hub_id
 
 Features = NDArray[np.float32]
 """Feature vectors (N, D), either one per frame or one for the whole video."""
@@ -56,7 +57,7 @@ class VideoFeatureExtractor(ABC):
     """Hash of the weights."""
     preprocessing: Mapping[str, Any]
     """JSON-serializable description of the frame preprocessing."""
-    published: str = ""
+    published_sha256: str = ""
     """SHA-256 prefix of the weights used in published results, or "" to accept any weights."""
     _cache_is_optional = False
     """If True, an inaccessible cache causes a warning instead of an error."""
@@ -104,9 +105,9 @@ class VideoFeatureExtractor(ABC):
     @property
     def notes(self) -> list[str]:
         """Caveats about the weights, to be shown with the results."""
-        if self.sha256.startswith(self.published):
+        if self.sha256.startswith(self.published_sha256):
             return []
-        name, published = self.name, self.published
+        name, published = self.name, self.published_sha256
         return [f"published results use different {name} weights (sha256 prefix {published})"]
 
     def _compute_features(self, clip: VideoClip) -> Features:

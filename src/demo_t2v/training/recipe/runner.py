@@ -24,6 +24,7 @@ from demo_t2v.core.operating_system import block_shutdown_signals
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, choose_backup_folder
 from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
+from demo_t2v.loaders.components import load_component
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
 from demo_t2v.training.distributed.deepspeed_conflicts import check_typed_keys
@@ -31,11 +32,10 @@ from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.recipe.status import StageStatus
 from demo_t2v.training.requirements import check_requirements
-from demo_t2v.training.run import Record, train_stage
+from demo_t2v.training.run import MetricsRecord, train_stage
 from demo_t2v.training.run_conflicts import DEFAULT_SIZE_KEYS, RunConflictError
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.settings import RunSettings
-from demo_t2v.weights.model_folder import load_component
 from demo_t2v.weights.resolve import load_pipeline
 
 _NO_PREVIEWS: Final = {"preview_prompts": ()}
@@ -50,7 +50,7 @@ class RecipeProgress:
     """Position of the stage in the recipe, starting at 1."""
     is_finished: bool = False
     """True if an earlier run has already finished the stage."""
-    record: Record | None = None
+    record: MetricsRecord | None = None
     """The log record, or None at the start of the stage."""
     num_steps: int = 0
     """Number of steps planned for the stage."""
@@ -116,14 +116,13 @@ def run_recipe(
             later = stages[number:]
             is_timed = budget is not None and not all(map(recipe.has_fixed_steps, later))
             steps = _count_equivalent_steps(recipe, later, stage)
-            for num_steps, record in (
-                () if is_finished else _train(recipe, stage, budget, processes)
-            ):
-                trained.add(stage.name)
-                left = record["seconds_left"] + steps * record["seconds_per_step"]
-                if budget and is_timed:
-                    left = max(record["seconds_left"], budget.get_remaining_seconds())
-                yield RecipeProgress(stage, number, False, record, num_steps, left)
+            if not is_finished:
+                for num_steps, record in _train(recipe, stage, budget, processes):
+                    trained.add(stage.name)
+                    left = record["seconds_left"] + steps * record["seconds_per_step"]
+                    if budget and is_timed:
+                        left = max(record["seconds_left"], budget.get_remaining_seconds())
+                    yield RecipeProgress(stage, number, False, record, num_steps, left)
             assemble_models(recipe, stage)
 
 
@@ -167,7 +166,9 @@ def _remember_settings(
     try:
         yield
     except UserError:
-        for run, settings in () if trained else earlier.items():
+        if trained:
+            raise
+        for run, settings in earlier.items():
             if settings:
                 settings.write(run)
             else:
@@ -202,7 +203,7 @@ def _count_equivalent_steps(recipe: Recipe, stages: Sequence[Stage], current: St
 
 def _train(
     recipe: Recipe, stage: Stage, budget: TimeBudget | None, processes: int
-) -> Iterator[tuple[int, Record]]:
+) -> Iterator[tuple[int, MetricsRecord]]:
     """Train one stage, yielding each log record together with the planned number of steps."""
     status = StageStatus(recipe, stage)
     if status.is_at_last_step and (budget is None or recipe.has_fixed_steps(stage)):
@@ -222,10 +223,13 @@ def _train(
         if is_measuring and hasattr(config, "preview_prompts"):
             config = config.model_copy(update=_NO_PREVIEWS)
         plan = None
+        planned_keys = set(recipe.list_prepared_keys(stage))
+        if budget:
+            planned_keys.update(PLANNED_KEYS)
         records = train_stage(
             replace(request, config=config),
             listener=budget,
-            planned_keys={*(PLANNED_KEYS if budget else ()), *recipe.list_prepared_keys(stage)},
+            planned_keys=planned_keys,
             shared_keys=recipe.list_shared_keys(stage),
         )
         try:
@@ -239,7 +243,7 @@ def _train(
             raise status.adapt_advice(error) from None
 
 
-def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Generator[Record]:
+def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Generator[MetricsRecord]:
     """Train a stage in several processes, and yield the log records of rank 0."""
     command = [sys.executable, "-m", "demo_t2v", "train", "--json"]
     command += [f"--config={recipe.get_config_path(stage)}", *recipe.get_stage_overrides(stage)]

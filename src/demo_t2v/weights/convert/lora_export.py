@@ -24,15 +24,15 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.shell import join_command
+from demo_t2v.loaders.base_model import find_built_in_base
+from demo_t2v.loaders.lora.demo import get_layer_ranks
+from demo_t2v.loaders.lora.demo_keys import KOHYA_PREFIX, DemoLora, is_motion_key
+from demo_t2v.loaders.lora.files import PEFT_PREFIX
+from demo_t2v.loaders.lora_names import PEFT_CONFIG, PEFT_WEIGHTS
+from demo_t2v.loaders.training_runs import list_checkpoint_models
 from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
-from demo_t2v.weights.base_model import find_built_in_base
 from demo_t2v.weights.convert.key_maps import map_official_names
-from demo_t2v.weights.lora.demo import get_layer_ranks
-from demo_t2v.weights.lora.demo_keys import KOHYA_PREFIX, DemoLora, is_motion_key
-from demo_t2v.weights.lora.files import PEFT_PREFIX
-from demo_t2v.weights.sources import PEFT_CONFIG
-from demo_t2v.weights.training_runs import list_checkpoint_models
 
 _log = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ def _write_peft_adapter(
     folder: Path, tensors: Mapping[str, Tensor], layers: list[str], settings: Mapping[str, Any]
 ) -> None:
     state = {PEFT_PREFIX + name: tensor for name, tensor in tensors.items()}
-    save_file(state, folder / "adapter_model.safetensors", {"format": "pt"})
+    save_file(state, folder / PEFT_WEIGHTS, {"format": "pt"})
     config = {**settings, "peft_type": "LORA", "target_modules": layers, "inference_mode": True}
     (folder / PEFT_CONFIG).write_text(json.dumps(config, indent=1), encoding="utf-8")
 

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
@@ -21,7 +22,6 @@ from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import stack_clip_frames
 from demo_t2v.training.tasks.clip import build_tokenizer
 from demo_t2v.training.tasks.pretrained import load_encoder
-from demo_t2v.weights.model_folder import get_component_folder
 
 HEAD_HIDDEN_SIZE: Final = 256
 """Hidden size of the head that maps a caption embedding to pixels."""
@@ -58,7 +58,9 @@ class MotionEncoderTask(SimpleTask):
         # Only the penultimate layer's output is used.
         encoder.encoder.layers[-1].requires_grad_(False)
         self.condition = TextConditioner(tokenizer, encoder, None)
-        num_images = config.num_frames + self.dataset.has_detailed_scenes
+        num_images = config.num_frames
+        if self.dataset.has_detailed_scenes:
+            num_images += 1
         pixels = 3 * num_images * config.resolution**2
         head = nn.Sequential(nn.Linear(encoder.config.hidden_size, HEAD_HIDDEN_SIZE), nn.SiLU())
         head.append(nn.Linear(HEAD_HIDDEN_SIZE, pixels))
