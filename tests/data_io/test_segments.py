@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.video import ClipSamplingConfig
-from demo_t2v.training.data import cache_writer, feature_cache
+from demo_t2v.training.data import cache_staleness, feature_cache
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.data.samples import open_samples
 from demo_t2v.training.data.upgrades import list_former_cache_keys
@@ -134,7 +134,9 @@ def test_cache_from_an_earlier_release_keeps_its_clips(
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
     data["max_bad_share"] = 1
     with monkeypatch.context() as earlier:
-        earlier.setattr(cache_writer, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0])
+        earlier.setattr(
+            cache_staleness, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0]
+        )
         earlier.setattr(VideoClips, "count_segments", lambda *_: 1)
         before = cache_clip_features(configure(world, tmp_path, data, *LATENTS))
     files = {file: file.stat().st_mtime_ns for file in (tmp_path / "latents").iterdir()}

@@ -15,7 +15,13 @@ import torch
 
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.config import FolderDatasetConfig, WebvidDatasetConfig
-from demo_t2v.training.data import cache_writer, chunk_encoder, chunks, feature_cache
+from demo_t2v.training.data import (
+    cache_staleness,
+    cache_writer,
+    chunk_encoder,
+    chunks,
+    feature_cache,
+)
 from demo_t2v.training.data.features import FeatureSpec
 
 EDITS = (
@@ -70,8 +76,8 @@ def stand_ins():
             (VideoClips, "_can_open", can_open),
             (chunks, "CHUNK_SIZE", 6),
             (chunk_encoder, "PART_SIZE", 2),
-            (cache_writer, "list_required_features", list_features),
-            (cache_writer, "check_config", lambda _: None),
+            (cache_staleness, "list_required_features", list_features),
+            (cache_staleness, "check_config", lambda _: None),
             (cache_writer, "log_video_summary", lambda *_, **__: None),
             (os, "fsync", lambda _: None),
         ):

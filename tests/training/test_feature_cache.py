@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import cache_ranks, cache_reader, feature_cache
+from demo_t2v.training.data import cache_ranks, cache_reader
 from demo_t2v.training.data.chunks import SourceChunks
 from demo_t2v.training.data.feature_cache import (
     cache_clip_features,
@@ -130,7 +130,7 @@ def test_features_of_different_clips_are_not_mixed(
 
     Video versions are not recorded here, as in a cache of 0.2.
     """
-    monkeypatch.setattr(SourceChunks, "get_file_stats", lambda *_: {})
+    monkeypatch.setattr(SourceChunks, "read_row_versions", lambda *_: None)
     videos = Path(shutil.copytree(world / "data/videos", tmp_path / "videos"))
     video = min(videos.iterdir())
     later = video.rename(tmp_path / "later.mp4")
@@ -240,8 +240,8 @@ def test_only_rank_0_checks_the_files_while_the_others_wait(world, tmp_path, mon
     store = torch.distributed.HashStore()
     for module in (cache_ranks, rank_store):
         monkeypatch.setattr(module, "get_rank", lambda: own.rank)
-    monkeypatch.setattr(feature_cache, "get_local_rank", lambda: own.rank % 2)
-    monkeypatch.setattr(feature_cache, "get_node_name", lambda: own.rank // 2)
+    monkeypatch.setattr(cache_ranks, "get_local_rank", lambda: own.rank % 2)
+    monkeypatch.setattr(cache_ranks, "get_node_name", lambda: own.rank // 2)
     monkeypatch.setattr(rank_store, "connect_to_store", lambda _: store)
     clips = len(cache_clip_features(config))
     monkeypatch.setenv("RANK", "0")

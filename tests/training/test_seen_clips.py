@@ -18,7 +18,14 @@ import torch
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.decoded import decode_videos
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import cache_writer, chunks, feature_cache, overview, samples, sources
+from demo_t2v.training.data import (
+    cache_staleness,
+    chunks,
+    feature_cache,
+    overview,
+    samples,
+    sources,
+)
 from demo_t2v.training.data.features import FeatureSpec
 from demo_t2v.training.data.upgrades import list_former_cache_keys
 from helpers.datasets import configure
@@ -72,8 +79,8 @@ def list_features(config):
 @pytest.fixture(autouse=True)
 def _stand_ins(monkeypatch):
     monkeypatch.setattr(samples, "list_required_features", list_features)
-    monkeypatch.setattr(cache_writer, "list_required_features", list_features)
-    monkeypatch.setattr(cache_writer, "check_config", lambda _: None)
+    monkeypatch.setattr(cache_staleness, "list_required_features", list_features)
+    monkeypatch.setattr(cache_staleness, "check_config", lambda _: None)
     monkeypatch.setattr(overview, "_check_caption_lengths", lambda *_: ())
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 2)
 
@@ -224,7 +231,9 @@ def test_feature_added_to_an_unsplit_cache_uses_its_frames(
 ):
     data = make_dataset("folder", folder) | BUCKETS[buckets]
     with monkeypatch.context() as patch:  # the cache key and the clips of version 0.4
-        patch.setattr(cache_writer, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0])
+        patch.setattr(
+            cache_staleness, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0]
+        )
         before = draw(make_config(data | {"split_videos": False}, True, "text_motion_weight=0"), 8)
     assert draw(make_config(data, True, "text_motion_weight=1"), 8) == before
 

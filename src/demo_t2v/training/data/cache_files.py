@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -13,13 +12,11 @@ from typing import Any, Final, ParamSpec, TypeVar
 from safetensors import SafetensorError, safe_open
 
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.training.data.chunk_encoder import (
-    ALTERNATIVES,
-)
-from demo_t2v.training.data.upgrades import (
-    upgrade_chunk,
-)
+from demo_t2v.training.data.cache_metadata import CachedClips, ChunkMetadata
+from demo_t2v.training.data.upgrades import upgrade_chunk
 
+ALTERNATIVES: Final = "alternatives"
+"""Name of the tensor that holds a feature for every caption of the clips that have several."""
 _POLL_SECONDS: Final = 0.5
 _MAX_POLLS: Final = 60
 """Number of times to retry reading a file that another process may be about to write again."""
@@ -46,21 +43,39 @@ def get_feature_path(folder: Path, number: int, name: str) -> Path:
     return folder / f"{number:05d}.{name}.safetensors"
 
 
-def read_metadata(file: Path, former_hashes: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Read the metadata of a cache file of any release."""
+def list_chunk_files(folder: Path, number: int) -> list[Path]:
+    """List the files of a chunk, including features that the current run does not use."""
+    return list(folder.glob(get_feature_path(folder, number, "*").name))
+
+
+def read_metadata(file: Path, former_hashes: Mapping[str, str] | None = None) -> ChunkMetadata:
+    """Read the metadata of a cache file of any release.
+
+    `former_hashes` maps earlier values of `made_by` to the current ones. Raises ConfigError if the
+    file is corrupt, or if a newer release wrote it.
+    """
     try:
         # The default backend opens the file twice, and another process may replace it in between.
-        with safe_open(file, framework="pt", backend="pread") as stored:
-            return upgrade_chunk(file, stored.metadata() or {}, former_hashes or {})
+        with safe_open(file, framework="pt", backend="pread") as opened:
+            stored = opened.metadata() or {}
     except SafetensorError:
-        raise ConfigError(
-            f"The cache file {file} is corrupt. Delete it and rerun the command to regenerate it."
-        ) from None
+        raise _make_corrupt_file_error(file) from None
+    return ChunkMetadata.from_strings(upgrade_chunk(file, stored, former_hashes or {}))
 
 
-def read_videos_of_clips(tokens: Path) -> list[str]:
-    """Return the video of each clip in a chunk, or "" for a clip whose video is not recorded."""
-    return list(json.loads(read_metadata(tokens)["videos_of_clips"]))
+def read_clips(folder: Path, number: int) -> CachedClips:
+    """Read the captions and videos of a chunk's clips, which its `tokens` file records."""
+    file = get_feature_path(folder, number, "tokens")
+    clips = read_metadata(file).clips
+    if clips is None:
+        raise _make_corrupt_file_error(file)
+    return clips
+
+
+def _make_corrupt_file_error(file: Path) -> ConfigError:
+    return ConfigError(
+        f"The cache file {file} is corrupt. Delete it and rerun the command to regenerate it."
+    )
 
 
 def _list_tensor_names(stored: Any, name: str) -> list[str]:
@@ -69,7 +84,9 @@ def _list_tensor_names(stored: Any, name: str) -> list[str]:
     A file holds a single stacked tensor, or one tensor per clip if the clips differ in shape.
     """
     names = stored.keys()
-    return [name] if name in names else [f"{name}.{row}" for row in range(len(names))]
+    if name in names:
+        return [name]
+    return [f"{name}.{row}" for row in range(len(names))]
 
 
 @retry_if_deleted
@@ -80,7 +97,7 @@ def read_latent_shapes(file: Path) -> list[tuple[int, ...]]:
         shapes = [tuple(stored.get_slice(name).get_shape()) for name in names]
     if names != ["latents"]:
         return shapes
-    ((count, *shape),) = shapes
+    count, *shape = shapes[0]
     return [tuple(shape)] * count
 
 
@@ -91,4 +108,6 @@ def open_feature(file: Path, name: str) -> tuple[Sequence[Any], Any]:
         slices = [stored.get_slice(item) for item in names]
         has_alternatives = ALTERNATIVES in stored.keys()  # noqa: SIM118
         alternatives = stored.get_slice(ALTERNATIVES) if has_alternatives else None
-    return slices[0] if names == [name] else slices, alternatives
+    is_stacked = names == [name]
+    rows = slices[0] if is_stacked else slices
+    return rows, alternatives

@@ -10,22 +10,21 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from demo_t2v.core.atomic_io import atomic_write, hash_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.folder import list_dataset_files
-from demo_t2v.training.config import (
-    CustomDatasetConfig,
-)
+from demo_t2v.training.config import CustomDatasetConfig
 from demo_t2v.training.data.sources import import_dataset_class
 
+T = TypeVar("T")
 _NOT_DATA: Final = (".err", ".log", ".out", ".py", ".sh", ".yaml", ".yml")
 """Extensions of the logs, scripts and configs that may be in the folder of a custom dataset."""
 
 
-class Input(NamedTuple):
+class TrackedInput(NamedTuple):
     """Something that cached features were computed from."""
 
     stamp: str
@@ -34,42 +33,49 @@ class Input(NamedTuple):
     """Hashes the content, which a copy keeps. An empty result means that it cannot be read."""
 
     @classmethod
-    def from_value(cls, value: object) -> Input:
+    def from_value(cls, value: object) -> TrackedInput:
         """Describe JSON data that is already in memory."""
         digest = _hash_json(value)
         return cls(digest, lambda: digest)
 
     @classmethod
-    def from_clip(cls, clip: Path) -> Input:
+    def from_clip(cls, clip: Path) -> TrackedInput:
         """Describe a video, an image or a folder of frames. Raises OSError if it is missing."""
         stamp = _stamp_files(sorted(clip.iterdir()) if clip.is_dir() else [clip])
         return cls(stamp, partial(hash_clip, clip))
 
 
-class Notes:
-    """Facts about the files of one chunk, kept in a hidden file if the cache is writable."""
+class SavedChecks:
+    """Results of slow checks on one chunk, kept in a hidden file if the cache is writable."""
 
     def __init__(self, folder: Path, number: int) -> None:
         self._file = folder / f".{number:05d}.checked-files"
-        self._notes: dict[str, Any] = {}
+        self._results: dict[str, Any] = {}
         self._is_changed = False
         with suppress(OSError, ValueError):
-            self._notes = json.loads(self._file.read_bytes())
+            self._results = json.loads(self._file.read_bytes())
 
-    def recall(self, name: str, stamp: str, compute: Callable[[], Any]) -> Any:
-        """Return the value that is noted for `name` with this stamp, or compute and note it."""
-        if self._notes.get(name, [None])[0] != stamp:
-            self._notes[name], self._is_changed = [stamp, compute()], True
-        return self._notes[name][1]
+    def get_or_compute(self, name: str, stamp: str, compute: Callable[[], T]) -> T:
+        """Return the result that is saved for `name` with this stamp, or compute and keep it.
+
+        A saved result has been through JSON, which turns tuples into lists.
+        """
+        if name not in self._results or self._results[name][0] != stamp:
+            self._results[name] = [stamp, compute()]
+            self._is_changed = True
+        result: T = self._results[name][1]
+        return result
 
     def save(self) -> None:
-        """Write any new notes."""
+        """Write any new results."""
         if self._is_changed:
             with suppress(OSError), atomic_write(self._file) as temporary:
-                temporary.write_text(json.dumps(self._notes), encoding="utf-8")
+                temporary.write_text(json.dumps(self._results), encoding="utf-8")
 
 
-def list_custom_inputs(dataset: CustomDatasetConfig, outputs: Collection[Path]) -> dict[str, Input]:
+def list_custom_inputs(
+    dataset: CustomDatasetConfig, outputs: Collection[Path]
+) -> dict[str, TrackedInput]:
     """Describe the source file of a dataset's class, and each existing path in its `args`."""
     paths = {name: Path(os.path.expanduser(name)) for name in _iter_paths(dataset.args)}  # noqa: PTH111
     with suppress(TypeError, OSError):  # a class from a notebook has no file
@@ -77,7 +83,9 @@ def list_custom_inputs(dataset: CustomDatasetConfig, outputs: Collection[Path]) 
     return list_path_inputs(paths, outputs)
 
 
-def list_path_inputs(paths: dict[str, Path], outputs: Collection[Path] = ()) -> dict[str, Input]:
+def list_path_inputs(
+    paths: dict[str, Path], outputs: Collection[Path] = ()
+) -> dict[str, TrackedInput]:
     """Describe the named files and folders that exist, without the `outputs` inside them.
 
     Each file type in a folder is a separate input, so that its videos can be deleted.
@@ -91,7 +99,7 @@ def list_path_inputs(paths: dict[str, Path], outputs: Collection[Path] = ()) -> 
             for file in _list_data_files(path.resolve(), outputs):
                 groups.setdefault(f"{name} (*{file.suffix})", []).append(file)
     return {
-        name: Input(_stamp_files(files), cache(partial(_hash_files, files)))
+        name: TrackedInput(_stamp_files(files), cache(partial(_hash_files, files)))
         for name, files in groups.items()
     }
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import bisect
-import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain
 from pathlib import Path
@@ -17,16 +16,14 @@ from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.data.cache_files import (
     get_feature_path,
+    list_chunk_files,
     open_feature,
+    read_clips,
     read_latent_shapes,
     read_metadata,
-    read_videos_of_clips,
     retry_if_deleted,
 )
-from demo_t2v.training.data.chunk_encoder import (
-    ALTERNATIVES,
-)
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS
+from demo_t2v.training.data.cache_metadata import CaptionAlternatives
 
 _OPEN_FILES: Final = 0 if LOCKS_OPEN_FILES else 4096
 """Maximum number of files that stay memory-mapped. Linux allows 65,530 mappings per process, and
@@ -47,17 +44,14 @@ class FeatureCache:
             for number in range(chunks)
         ]
         self._ends = list(accumulate(map(len, shapes)))
-        self.shapes = [*chain(*shapes)][:total]
+        self.shapes = list(chain.from_iterable(shapes))[:total]
         self._total = len(self.shapes)
         if not self._total:
             raise ClipError(f"The feature cache in {folder} contains no usable clips.")
         self._open_feature = lru_cache(_OPEN_FILES)(open_feature)
-        self._captions: dict[int, list[str]] = {}
-        self._prompts: dict[int, list[list[str]]] = {}
-        self._alternatives: dict[int, dict[str, tuple[str, int, list[str]]]] = {}
-        """For each chunk, a mapping from the row of each multi-caption clip to three values: the
-        clip's video name, the index of its first caption in the `alternatives` tensor, and its
-        captions."""
+        self._captions: dict[int, Sequence[str]] = {}
+        self._prompts: dict[int, Sequence[Sequence[str]]] = {}
+        self._alternatives: dict[int, Mapping[int, CaptionAlternatives]] = {}
 
     def __len__(self) -> int:
         return self._total
@@ -80,8 +74,9 @@ class FeatureCache:
         If the clip has several captions, `seed` determines which caption is returned, just as it
         does in `VideoClips.clip`.
         """
-        (caption, features), (chunk, row) = self[index], self._locate(index)
-        if entry := self._alternatives[chunk].get(str(row)):
+        caption, features = self[index]
+        chunk, row = self._locate(index)
+        if entry := self._alternatives[chunk].get(row):
             video, start, captions = entry
             choice = choose_caption(len(captions), video, seed)
             caption = captions[choice]
@@ -106,7 +101,8 @@ class FeatureCache:
         names = self._read_video_keys(chunk)
         if not any(names):
             return [index]
-        return [index - row + other for other, name in enumerate(names) if name == names[row]]
+        first = index - row
+        return [first + other for other, name in enumerate(names) if name == names[row]]
 
     def read_video_key(self, index: int) -> str:
         """Return the key of a clip's video, or "" if the cache does not record it."""
@@ -118,37 +114,43 @@ class FeatureCache:
         return chain.from_iterable(map(self._read_video_keys, range(len(self._ends))))
 
     @retry_if_deleted
-    def _read_video_keys(self, chunk: int) -> list[str]:
-        return read_videos_of_clips(get_feature_path(self._folder, chunk, "tokens"))
+    def _read_video_keys(self, chunk: int) -> Sequence[str]:
+        return read_clips(self._folder, chunk).videos
 
     def _locate(self, index: int) -> tuple[int, int]:
         """Return the chunk that contains a clip and the clip's row in that chunk."""
         if not 0 <= index < self._total:
             raise IndexError(f"Clip index {index} is out of range for {self._total} clips.")
         chunk = bisect.bisect_right(self._ends, index)
-        return chunk, index - (self._ends[chunk - 1] if chunk else 0)
+        first = self._ends[chunk - 1] if chunk else 0
+        return chunk, index - first
 
     def _open(self, chunk: int, name: str) -> tuple[Sequence[Any], Any]:
         """Open one feature of one chunk (see `open_feature`), and read the chunk's captions."""
         file = get_feature_path(self._folder, chunk, name)
         if name == "tokens" and chunk not in self._captions:
-            metadata = read_metadata(file)
-            self._alternatives[chunk] = json.loads(metadata.get(ALTERNATIVES, "{}"))
-            self._prompts[chunk] = json.loads(metadata.get("prompts", "[]"))
-            self._captions[chunk] = json.loads(metadata["captions"])
+            clips = read_clips(self._folder, chunk)
+            self._alternatives[chunk] = clips.alternatives
+            self._prompts[chunk] = clips.prompts
+            self._captions[chunk] = clips.captions
         return self._open_feature(file, name)
 
 
 @retry_if_deleted
 def get_cached_video_sizes(folder: Path) -> dict[str, int]:
     """Return the size in bytes of each video in the first chunk, or {} if there is no cache."""
-    files = sorted(folder.glob(get_feature_path(Path(), 0, "*").name))
-    videos = json.loads(read_metadata(files[0])["videos"]) if files else {}
-    return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}
+    files = list_chunk_files(folder, 0)
+    if not files:
+        return {}
+    rows = read_metadata(min(files)).rows
+    if rows is None:
+        return {}
+    return {name: version.size for name, version in rows.videos.items()}
 
 
 @retry_if_deleted
 def read_cached_captions(folder: Path) -> set[str]:
     """Return the captions in the first chunk, or an empty set if there is no cache."""
-    tokens = get_feature_path(folder, 0, "tokens")
-    return set(json.loads(read_metadata(tokens)["captions"])) if tokens.exists() else set()
+    if not get_feature_path(folder, 0, "tokens").exists():
+        return set()
+    return set(read_clips(folder, 0).captions)

@@ -28,6 +28,8 @@ from torch import Tensor
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, move_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.training.data.cache_files import ALTERNATIVES
+from demo_t2v.training.data.cache_metadata import CachedClips, CaptionAlternatives, ChunkMetadata
 from demo_t2v.training.data.chunks import Chunks
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.sources import derive_epoch_seed
@@ -38,9 +40,6 @@ PART_SIZE: Final = 100
 """Number of tensors per part, and so the maximum number of clips that a killed process loses."""
 PART_SECONDS: Final = 30
 """Time after which a smaller part is saved, because a pretrained VAE can take seconds per clip."""
-ALTERNATIVES: Final = "alternatives"
-"""Name of both the tensor and the metadata entry that store the captions of clips with more than
-one caption."""
 _DTYPES: Final = {"F16": torch.half, "F32": torch.float, "I32": torch.int32, "U8": torch.uint8}
 _DTYPE_NAMES: Final = {dtype: name for name, dtype in _DTYPES.items()}
 
@@ -56,7 +55,7 @@ class ChunkEncoder:
         self._prompts: list[tuple[str, str]] = []
         self.videos: list[str] = []
         self.has_replacements = False
-        self._alternatives: dict[int, tuple[str, int, Sequence[str]]] = {}
+        self._alternatives: dict[int, CaptionAlternatives] = {}
         self._starts: dict[tuple[str, ...], int] = {}
         self._clip_keys: list[str] = []
         self._caption_keys: list[str] = []
@@ -102,12 +101,14 @@ class ChunkEncoder:
                     text_key = compute_short_hash(ascii(text))
                     self._caption_keys.append(text_key)
                     self._encode(text_key, replace(clip, caption=text), self._text_names)
-            self._alternatives[len(self.videos)] = clip.key, self._starts[texts], texts
+            alternatives = CaptionAlternatives(clip.key, self._starts[texts], texts)
+            self._alternatives[len(self.videos)] = alternatives
         self._clip_keys.append(key)
         self.captions.append(clip.caption)
         self._prompts.append((clip.content, clip.motion))
         self.videos.append(clip.key)
-        self.has_replacements |= bool(clip.skipped)
+        if clip.skipped:
+            self.has_replacements = True
         return self._encode(key, clip, list(self._features))
 
     def count_required_bytes(self) -> int:
@@ -116,17 +117,15 @@ class ChunkEncoder:
         unsaved = sum(feature.count_bytes(feature.unsaved) for feature in new)
         return max([unsaved, *(feature.count_bytes(self._clip_keys) for feature in new)])
 
-    def write(self, name: str, metadata: dict[str, str]) -> None:
+    def write(self, name: str, metadata: ChunkMetadata) -> None:
         """Write the cache file of one feature atomically."""
         if name == "tokens":
-            metadata["captions"] = json.dumps(self.captions)
-            metadata["videos_of_clips"] = json.dumps(self.videos)
-            if any(map(any, self._prompts)):
-                metadata["prompts"] = json.dumps(self._prompts)
-            if self._alternatives:
-                metadata[ALTERNATIVES] = json.dumps(self._alternatives)
+            has_prompts = any(content or motion for content, motion in self._prompts)
+            prompts = self._prompts if has_prompts else []
+            clips = CachedClips(self.captions, self.videos, prompts, self._alternatives)
+            metadata = replace(metadata, clips=clips)
         captions = self._caption_keys if name in self._text_names else []
-        self._features[name].finish(name, self._clip_keys, captions, metadata)
+        self._features[name].finish(name, self._clip_keys, captions, metadata.to_strings())
 
     def _encode(self, key: str, clip: CaptionedClip, names: list[str]) -> dict[str, Tensor]:
         missing = [name for name in names if key not in self._features[name]]

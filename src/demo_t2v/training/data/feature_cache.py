@@ -1,31 +1,45 @@
-"""On-disk feature cache, which stores one file per feature for each chunk of clips.
+"""Prepare and open the feature cache, and encode again only what has changed.
 
-A cache file is written only if it is missing or if the videos or captions it was computed from have
-changed.
+A chunk is 500 rows of a dataset, or one shard. It has one file per feature, whose `ChunkMetadata`
+records what the file was computed from. These rules apply to each chunk, in order:
+
+| Rule | If | Then |
+|---|---|---|
+| 1 | a feature has no file, for example because a loss was turned on | that feature is encoded |
+| 2 | a file is corrupt, or a newer release wrote it | the cache is refused |
+| 3 | the clip settings, the models or the shards' names or sizes differ | the cache is refused |
+| 4 | a file has no video in common with the chunk's rows | the cache is refused |
+| 5 | a video is new, or has another size or content | all features are encoded |
+| 6 | only captions changed | the text features are encoded |
+| 7 | rows were added, removed, renamed or reordered | all features are encoded |
+| 8 | an earlier video reader sampled wrong frames | the files that it wrote are encoded |
+| 9 | another input changed (see below) | all features are encoded |
+| 10 | a new feature would get other frames than an old one | the old feature is encoded too |
+| 11 | encoding finds other replacements for unusable videos | all features are encoded |
+
+The other inputs are the rows' time ranges, the video and row of a replacement from another chunk,
+a shard's content, and the files of a custom or decoded dataset. A row that is added or removed
+shifts all later rows, so rule 7 also applies to the later chunks.
+
+Moving, copying or deleting video files changes nothing, but adding a feature is refused if it needs
+a deleted video. In a dataset without a caption table, deleting a video also removes its row.
+
+`CacheChecker.explain_staleness` applies rules 1 to 10, and `CacheWriter` prints the changes that it
+names. Rule 11 is `CacheChecker.list_files_of_other_clips`. For what the files of earlier releases
+do not record, see `upgrades`.
 """
 
 from __future__ import annotations
 
 from itertools import product
 
-from demo_t2v.core.errors import CommandStopped, ConfigError
-from demo_t2v.core.launch import (
-    get_local_rank,
-    get_local_world_size,
-    get_world_size,
-)
-from demo_t2v.core.messages import inform
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.data.cache_files import (
-    get_feature_path,
-    read_metadata,
-    retry_if_deleted,
-)
-from demo_t2v.training.data.cache_ranks import check_once
+from demo_t2v.training.data.cache_files import get_feature_path, read_metadata, retry_if_deleted
+from demo_t2v.training.data.cache_ranks import complete_caches_once_per_node
 from demo_t2v.training.data.cache_reader import FeatureCache
+from demo_t2v.training.data.cache_staleness import CacheChecker
 from demo_t2v.training.data.cache_writer import CacheWriter, OnClip
-from demo_t2v.training.data.sources import log_bad_videos
-from demo_t2v.training.distributed.store import STOPPED, RankMessages, get_node_name
 
 
 def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
@@ -38,32 +52,7 @@ def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None)
     """
     if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
-    messages, node_is_done = RankMessages(), f"done/{get_node_name()}"
-    if get_local_rank() != 0 and get_world_size() > 1:
-        if not messages.receive(node_is_done):
-            raise CommandStopped(STOPPED)
-        return
-    is_done = False
-    try:
-        _complete_caches(config, messages, on_clip)
-        is_done = True
-    finally:
-        messages.send(node_is_done, is_done)
-
-
-def _complete_caches(
-    config: DenoiserTrainConfig, messages: RankMessages, on_clip: OnClip | None
-) -> None:
-    for cache in [check_once(c, n, messages) for n, c in enumerate(config.split_by_dataset())]:
-        if cache.chunks.bad is not None and cache.incomplete:
-            log_bad_videos(cache.chunks.bad)
-        if get_local_world_size() > 1 and len(cache.incomplete) > 1:
-            inform(
-                "Only one process per node encodes the clips, so any other GPUs are idle. To use "
-                "them, first run one `demo-t2v data encode` process per GPU, each with its own "
-                "CUDA_VISIBLE_DEVICES."
-            )
-        cache.write_missing_features(on_clip)
+    complete_caches_once_per_node(config, on_clip)
 
 
 def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
@@ -80,21 +69,27 @@ def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = No
         ConfigError: If the cache was built from different clips or models.
         ClipError: If too many clips are unusable.
     """
-    cache = CacheWriter(config)
-    cache.write_missing_features(on_clip)
-    return cache.open()
+    checker = CacheChecker(config)
+    CacheWriter(config, checker).write_missing_features(on_clip)
+    return _open_checked_cache(checker)
 
 
 def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """Open the cache of a single-dataset config. Raises ConfigError if the cache is incomplete."""
-    cache = CacheWriter(config, is_checked=lambda _: True)
-    read = retry_if_deleted(read_metadata) if cache.folder.exists() else read_metadata
-    for number, name in product(cache.incomplete, cache.made_by):
-        file = get_feature_path(cache.folder, number, name)
+    checker = CacheChecker(config, is_checked=lambda _: True)
+    # If the folder exists, another process may be about to write a missing file.
+    read = retry_if_deleted(read_metadata) if checker.folder.exists() else read_metadata
+    for number, name in product(checker.stale_chunks, checker.features):
+        file = get_feature_path(checker.folder, number, name)
         try:
             read(file)
         except FileNotFoundError:
             raise ConfigError(
                 f"The cache file {file} is missing. Run `demo-t2v data encode` to create it."
             ) from None
-    return cache.open()
+    return _open_checked_cache(checker)
+
+
+def _open_checked_cache(checker: CacheChecker) -> FeatureCache:
+    chunks = checker.chunks
+    return FeatureCache(checker.folder, list(checker.features), len(chunks), chunks.num_clips)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import lru_cache
 from itertools import islice, pairwise
 from pathlib import Path
@@ -40,19 +41,21 @@ from demo_t2v.data.video.reading import (
 )
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.training.config import DenoiserTrainConfig, SpritesDatasetConfig, WebvidDatasetConfig
-from demo_t2v.training.data.cache_inputs import Input, Notes
+from demo_t2v.training.data.cache_inputs import SavedChecks, TrackedInput
+from demo_t2v.training.data.cache_metadata import (
+    ChunkMetadata,
+    InputVersion,
+    RowVersions,
+    VideoVersion,
+)
 from demo_t2v.training.data.chunks import (
-    CAPTIONS,
-    PATHS,
     Chunks,
     ShardChunks,
     collect_dataset_settings,
     format_cache_key,
 )
-from demo_t2v.training.data.video_versions import INPUTS, READER, READER_VERSION, record_inputs
+from demo_t2v.training.data.video_versions import READER_VERSION, record_inputs
 
-ONE_CLIP_PER_VIDEO: Final = "one_clip_per_video"
-"""A metadata key that marks a chunk whose long videos are not split."""
 _EVEN_GAPS_READER: Final = 2
 _CHECKED_FRAMES: Final = 600
 """Number of frames to check, which covers two GOPs at the default settings of x264 and Xvid."""
@@ -66,8 +69,8 @@ def upgrade_chunk(
     `hashes` maps the hashes of `list_former_cache_keys` to the current ones. Raises ConfigError if
     a newer release wrote the file.
     """
-    upgraded = {"videos": "{}", READER: "0", **metadata}
-    if int(upgraded[READER]) > READER_VERSION:
+    upgraded = {"videos": "{}", "reader": "0", **metadata}
+    if int(upgraded["reader"]) > READER_VERSION:
         raise ConfigError(
             f"{file} was written by a newer version of demo-t2v. Upgrade demo-t2v, or set "
             "`latents` to another folder."
@@ -75,46 +78,59 @@ def upgrade_chunk(
     if "captions" in metadata and "videos_of_clips" not in metadata:
         upgraded["videos_of_clips"] = json.dumps([""] * len(json.loads(metadata["captions"])))
     if current := hashes.get(metadata.get("made_by", "")):
-        upgraded |= {"made_by": current, ONE_CLIP_PER_VIDEO: "true"}
+        upgraded |= {"made_by": current, "one_clip_per_video": "true"}
     return upgraded
 
 
 def fill_in_inputs(
     chunks: Chunks,
     number: int,
-    stored: Mapping[str, Mapping[str, str]],
-    versions: Mapping[str, list[int]],
-    inputs: Mapping[str, Input],
-    notes: Notes,
-) -> dict[str, Mapping[str, str]]:
+    stored: Mapping[str, ChunkMetadata],
+    rows: RowVersions | None,
+    inputs: Mapping[str, TrackedInput],
+    saved_checks: SavedChecks,
+) -> dict[str, ChunkMetadata]:
     """Complete the metadata of a chunk's features with the files that it does not record.
 
-    Such files are taken to be as they were when they were first seen, which `notes` remembers.
+    Such files are taken to be as they were when they were first seen, which `saved_checks`
+    remembers. `rows` and `inputs` describe the current files.
     """
-    old = {name: metadata for name, metadata in stored.items() if INPUTS not in metadata}
+    completed = dict(stored)
+    old = {name: metadata for name, metadata in stored.items() if metadata.inputs is None}
     if not old:
-        return {**stored}
-    recorded, sizes = {}, {}
+        return completed
+    assumed_inputs = {}
     if isinstance(chunks, ShardChunks):
-        captions = json.loads(stored.get("tokens", {}).get("captions", "null"))
         file = chunks.files[number]
         stamp = inputs[file.name].stamp
-        mtime, _, digest = max(m.get("shard", "") for m in old.values()).partition(" ")
-        if mtime == stamp or notes.recall(
+        clips = stored["tokens"].clips if "tokens" in stored else None
+        captions = clips.captions if clips else None
+        mtime, _, digest = max(metadata.shard or "" for metadata in old.values()).partition(" ")
+        if mtime == stamp or saved_checks.get_or_compute(
             "same captions", stamp, lambda: _has_captions(file, digest, captions)
         ):
-            recorded = {file.name: [stamp, ""]}
+            assumed_inputs = {file.name: InputVersion(stamp, "")}
     elif inputs:
-        recorded = notes.recall("first inputs", "", lambda: record_inputs(inputs))
-    if (source := chunks.videos) and source.select_rows_to_check(range(len(source))).step > 1:
-        sizes = notes.recall("first sizes", "", lambda: {v: s[:1] for v, s in versions.items()})
+        first = saved_checks.get_or_compute("first inputs", "", lambda: record_inputs(inputs))
+        assumed_inputs = {name: InputVersion(*entry) for name, entry in first.items()}
+    assumed_videos = _assume_unrecorded_videos(chunks.videos, rows, saved_checks)
+    for name, metadata in old.items():
+        stored_rows = metadata.rows
+        if stored_rows is not None:
+            stored_rows = replace(stored_rows, videos={**assumed_videos, **stored_rows.videos})
+        completed[name] = replace(metadata, rows=stored_rows, inputs=assumed_inputs)
+    return completed
 
-    def fill_in(metadata: Mapping[str, str]) -> dict[str, str]:
-        videos = json.loads(metadata["videos"])
-        unrecorded = {v: size for v, size in sizes.items() if videos and v not in (CAPTIONS, PATHS)}
-        return {**metadata, INPUTS: json.dumps(recorded), "videos": json.dumps(unrecorded | videos)}
 
-    return {**stored} | {name: fill_in(metadata) for name, metadata in old.items()}
+def _assume_unrecorded_videos(
+    source: VideoClips | None, rows: RowVersions | None, saved_checks: SavedChecks
+) -> Mapping[str, VideoVersion]:
+    """Return the first seen sizes of a chunk's videos, if only a sample of them was recorded."""
+    if not source or rows is None or source.select_rows_to_check(range(len(source))).step == 1:
+        return {}
+    sizes = {name: values[:1] for name, values in rows.to_json().items()}
+    first_sizes = saved_checks.get_or_compute("first sizes", "", lambda: sizes)
+    return RowVersions.from_json(first_sizes).videos
 
 
 def _has_captions(shard: Path, digest: str, cached: Sequence[str] | None) -> bool:
@@ -166,13 +182,14 @@ class MisreadVideoFinder:
         self._folder, self._chunks = folder, chunks
         self._find = lru_cache(None)(self._check_videos)
 
-    def list_misread(self, number: int, metadata: Mapping[str, str]) -> list[str]:
+    def list_misread(self, number: int, metadata: ChunkMetadata) -> list[str]:
         """List the videos of a chunk whose frames are wrong in the file with this metadata."""
-        reader = int(metadata[READER])
-        return self._find(number, reader, False) if reader < READER_VERSION else []
+        if metadata.reader_version == READER_VERSION:
+            return []
+        return self._find(number, metadata.reader_version, checks_gaps=False)
 
     def list_mismatched(
-        self, number: int, valid: Mapping[str, Mapping[str, str]], names: Collection[str]
+        self, number: int, valid: Mapping[str, ChunkMetadata], names: Collection[str]
     ) -> tuple[list[str], list[str]]:
         """List the old features whose frames would differ from those of a newer feature.
 
@@ -186,9 +203,17 @@ class MisreadVideoFinder:
         Returns:
             The features, and the videos whose frames differ.
         """
-        old = [n for n in names if n in valid and int(valid[n][READER]) < _EVEN_GAPS_READER]
-        videos = self._find(number, 0, True) if 0 < len(old) < len(names) else []
-        return old if videos else [], videos
+        old = [
+            name
+            for name in names
+            if name in valid and valid[name].reader_version < _EVEN_GAPS_READER
+        ]
+        if not old or len(old) == len(names):
+            return [], []
+        videos = self._find(number, reader=0, checks_gaps=True)
+        if not videos:
+            return [], []
+        return old, videos
 
     def _check_videos(self, number: int, reader: int, checks_gaps: bool) -> list[str]:
         """Open the videos of a chunk. In a large cache, mark the chunk if none is affected."""

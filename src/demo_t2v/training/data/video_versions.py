@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.video.paths import find_video
-from demo_t2v.training.data.cache_inputs import Input, Notes
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, TIME_RANGES, Chunks
+from demo_t2v.training.data.cache_inputs import SavedChecks, TrackedInput
+from demo_t2v.training.data.cache_metadata import (
+    ChunkMetadata,
+    InputVersion,
+    RowVersions,
+    VideoVersion,
+)
+from demo_t2v.training.data.chunks import TIME_RANGES, Chunks
 
-READER: Final = "reader"
-"""The metadata key for the version of the video reader."""
 READER_VERSION: Final = 5
 """The current version of the video reader. Increment it if other frames are sampled."""
-INPUTS: Final = "inputs"
-"""The metadata key for the stamp and digest of each entry of `Chunks.list_inputs`."""
 
 
 class VideoChangeDetector:
@@ -31,35 +33,35 @@ class VideoChangeDetector:
     def __init__(self, chunks: Chunks) -> None:
         self._chunks = chunks
         self.source = chunks.videos
-        self._folder = self.source.folder.absolute() if self.source else Path()
+        self.folder = self.source.folder.absolute() if self.source else Path()
         self._digests: dict[str, str] = {}
 
-    def record_videos(self, number: int) -> dict[str, str]:
-        """Return the metadata that records the current videos and captions of a chunk."""
+    def record_videos(self, number: int) -> RowVersions | None:
+        """Return the current state of a chunk's rows, with the digest of each video."""
         self._digests.clear()
-        versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number)}
-        for video in versions.keys() - {CAPTIONS, PATHS}:
-            versions[video] = [*versions[video], self.hash_video(video)]
-        return {
-            "videos": json.dumps(versions),
-            "folder": str(self._folder),
-            READER: str(READER_VERSION),
+        rows = self._chunks.read_row_versions(number)
+        if rows is None:
+            return None
+        videos = {
+            name: version._replace(digest=self.hash_video(name))
+            for name, version in rows.videos.items()
         }
+        return replace(rows, videos=videos)
 
     def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
         """Return the given videos that are still listed in the dataset but have no file."""
         if self.source is None:
             return []
-        missing = {video for video in videos if not find_video(self._folder, video).exists()}
+        missing = {video for video in videos if not find_video(self.folder, video).exists()}
         listed = map(self.source.get_display_name, range(len(self.source)))
         return sorted(missing.intersection(listed)) if missing else []
 
     def list_changes(
         self,
-        versions: Mapping[str, list[int]],
-        metadata: Mapping[str, str],
+        current: RowVersions,
+        metadata: ChunkMetadata,
         of_caption: bool,
-        notes: Notes,
+        saved_checks: SavedChecks,
     ) -> list[str] | None:
         """List what changed since a cache file was written.
 
@@ -67,72 +69,84 @@ class VideoChangeDetector:
         unchanged.
 
         Args:
-            versions: Current versions of the chunk's videos and captions.
+            current: The current state of the chunk's rows.
             metadata: Metadata of the cache file.
             of_caption: True if the cached feature depends on the captions.
-            notes: The digests that earlier checks of the chunk computed.
+            saved_checks: The digests that earlier checks of the chunk computed.
 
         Returns:
-            The changed videos, plus `CAPTIONS` or `PATHS` if the captions or paths changed. The
+            The changed videos, plus "captions" or "paths" if the captions or paths changed. The
             result is None if the file has no videos in common with the chunk, which suggests that
             the file belongs to a different dataset.
         """
-        stored, current = json.loads(metadata["videos"]), {**versions}
-        if not stored or not current:
+        stored = metadata.rows
+        if stored is None:
             return []
-        captions, paths = (current.pop(key) for key in (CAPTIONS, PATHS))
-        same_folder = metadata.get("folder", str(self._folder)) == str(self._folder)
+        same_folder = metadata.folder in (None, str(self.folder))
         changed = [
             video
-            for video, stats in current.items()
-            if not self._is_unchanged(video, stats, stored.get(video), same_folder, notes)
+            for video, version in current.videos.items()
+            if not self._is_unchanged(
+                video, version, stored.videos.get(video), same_folder, saved_checks
+            )
         ]
-        shared = stored.keys() & current.keys() - ({} if same_folder else {*changed})
-        if current and not shared and stored.keys() - {CAPTIONS, PATHS}:
+        shared = stored.videos.keys() & current.videos.keys()
+        if not same_folder:  # another dataset may use the same names
+            shared -= set(changed)
+        if stored.videos and current.videos and not shared:
             return None
-        if stored.get(CAPTIONS, captions) != captions:
+        if stored.captions_checksum not in (None, current.captions_checksum):
             if of_caption:
-                changed.append(CAPTIONS)
-            elif stored.get(PATHS) != paths:
-                changed.append(PATHS)
+                changed.append("captions")
+            elif stored.paths_checksum != current.paths_checksum:
+                changed.append("paths")
         return changed
 
     def _is_unchanged(
         self,
         video: str,
-        stats: Sequence[int],
-        stored_stats: Sequence[Any] | None,
+        current: VideoVersion,
+        stored: VideoVersion | None,
         same_folder: bool,
-        notes: Notes,
+        saved_checks: SavedChecks,
     ) -> bool:
         """Return True if a video matches its stored size and either its stored mtime or digest."""
-        if stored_stats is None or stored_stats[0] != stats[0]:
+        if stored is None or stored.size != current.size:
             return False
-        if len(stored_stats) == 1 or (same_folder and stored_stats[1] == stats[1]):
+        if stored.mtime is None:  # only the size is known
             return True
-        clip = Input.from_clip(find_video(self._folder, video))
-        return [*stored_stats[2:]] == [notes.recall(video, *clip)]
+        if same_folder and stored.mtime == current.mtime:
+            return True
+        clip = TrackedInput.from_clip(find_video(self.folder, video))
+        return stored.digest == saved_checks.get_or_compute(video, clip.stamp, clip.compute_digest)
 
     def hash_video(self, video: str) -> str:
         """Return the SHA-256 digest of a video, which is computed once per chunk."""
         if video not in self._digests:
-            self._digests[video] = hash_clip(find_video(self._folder, video))
+            self._digests[video] = hash_clip(find_video(self.folder, video))
         return self._digests[video]
 
 
-def record_inputs(inputs: Mapping[str, Input]) -> dict[str, list[str]]:
-    """Return the value of `INPUTS` for the current state of the inputs."""
-    return {name: [stamp, compute_digest()] for name, (stamp, compute_digest) in inputs.items()}
+def record_inputs(inputs: Mapping[str, TrackedInput]) -> dict[str, InputVersion]:
+    """Return the current stamp and digest of each input."""
+    return {name: InputVersion(item.stamp, item.compute_digest()) for name, item in inputs.items()}
 
 
 def list_changed_inputs(
-    inputs: Mapping[str, Input], metadata: Mapping[str, str], notes: Notes
+    inputs: Mapping[str, TrackedInput], metadata: ChunkMetadata, saved_checks: SavedChecks
 ) -> list[str]:
     """List the inputs whose content differs from a cache file's. Removed files are ignored."""
-    stored = json.loads(metadata[INPUTS])
-    changed = [TIME_RANGES] if TIME_RANGES in stored.keys() - inputs.keys() else []
+    assert metadata.inputs is not None  # see `fill_in_inputs`
+    changed = []
+    if TIME_RANGES in metadata.inputs and TIME_RANGES not in inputs:
+        changed.append(TIME_RANGES)
     for name, current in inputs.items():
-        stamp, digest = stored.get(name, (None, None))
-        if stamp != current.stamp and notes.recall(name, *current) not in ("", digest):
+        stored = metadata.inputs.get(name)
+        if stored is not None and stored.stamp == current.stamp:
+            continue
+        digest = saved_checks.get_or_compute(name, current.stamp, current.compute_digest)
+        if not digest:  # the input cannot be read
+            continue
+        if stored is None or stored.digest != digest:
             changed.append(name)
     return changed
