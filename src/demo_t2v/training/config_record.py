@@ -28,7 +28,7 @@ from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
 from demo_t2v.training.config.upgrades import upgrade_config
 from demo_t2v.training.data.fingerprints import fingerprint_dataset, fingerprint_path
-from demo_t2v.training.deepspeed_json import read_deepspeed_config
+from demo_t2v.training.deepspeed_json import SCHEDULE_KEYS, read_deepspeed_config
 from demo_t2v.training.provenance import MODEL_KEYS
 from demo_t2v.weights.model_folder import DEFAULT_KEYS
 
@@ -295,7 +295,7 @@ def unset_written_defaults(config: Config, file: Path, overridden: Collection[st
 def _list_implicit_keys(settings: TrainedSettings) -> set[str]:
     """Return the keys whose defaults are not recorded, such as those that DeepSpeed replaces."""
     if f"{SCHEDULER_KEY}.type" in settings.values:
-        return {*_IMPLICIT_KEYS, "lr_schedule", "warmup_steps", "lr_floor"}
+        return {*_IMPLICIT_KEYS, *SCHEDULE_KEYS}
     return _IMPLICIT_KEYS
 
 
