@@ -105,8 +105,10 @@ def list_path_inputs(
 
 
 def _iter_paths(value: Any) -> Iterator[str]:
-    if isinstance(value, dict | list | tuple):
-        for item in value.values() if isinstance(value, dict) else value:
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for item in value:
             yield from _iter_paths(item)
     elif isinstance(value, str | Path) and re.search(r"\w|^\.$", str(value)):  # not "/" or ""
         yield str(value)

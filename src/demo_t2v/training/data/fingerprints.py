@@ -60,7 +60,8 @@ def _fingerprint_clips(videos: VideoClips) -> list[str]:
     rows = range(len(videos))
     sizes = {name: stats[0] for name, stats in videos.get_file_stats(rows).items()}
     digest = hashlib.sha256(json.dumps(sizes).encode())
-    for name in [*sizes][:: len(sizes) // _SAMPLED_VIDEOS + 1]:
+    step = len(sizes) // _SAMPLED_VIDEOS + 1
+    for name in list(sizes)[::step]:
         with suppress(OSError, VideoError):  # reported when the clip is read
             file = find_video(videos.folder, name)
             digest.update(_read_ends(list_frames(file)[0] if file.is_dir() else file))
@@ -72,8 +73,9 @@ def _fingerprint_shards(folder: Path) -> list[str]:
     """Return a hash of the names and sizes of all shards, and one of the captions in a sample."""
     files = list_shard_files(folder)
     sizes = json.dumps([(file.name, file.stat().st_size) for file in files])
-    captions = "".join(map(hash_shard_captions, files[:: len(files) // _SAMPLED_SHARDS + 1]))
-    return [text and compute_short_hash(text) for text in (sizes, captions)]
+    step = len(files) // _SAMPLED_SHARDS + 1
+    captions = "".join(hash_shard_captions(file) for file in files[::step])
+    return [compute_short_hash(sizes), compute_short_hash(captions) if captions else ""]
 
 
 def _read_ends(file: Path) -> bytes:
@@ -85,7 +87,10 @@ def _read_ends(file: Path) -> bytes:
 
 def fingerprint_path(path: Path, skipped: Collection[Path]) -> str:
     """Hash the names and sizes of all files and the start of a few. Return "" if unknown."""
-    files = [path] if path.is_file() else [*islice(_iter_files(path, skipped), _MAX_LISTED_FILES)]
+    if path.is_file():
+        files = [path]
+    else:
+        files = list(islice(_iter_files(path, skipped), _MAX_LISTED_FILES))
     if len(files) in (0, _MAX_LISTED_FILES):  # linked folders are not listed
         return ""
     digest = hashlib.sha256()

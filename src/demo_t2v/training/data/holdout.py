@@ -152,10 +152,12 @@ def split_validation_clips(
     total = sum(shape is not None for shape in chain(*candidates))
     positions = {(2 * n + 1) * total // (2 * count) for n in range(count)}
     held_out = [index for position, index in enumerate(usable) if position in positions]
-    rest = [[*clips] for clips in shapes]
+    rest = [list(clips) for clips in shapes]
     for dataset, clip in held_out:
-        for same in (clip, *(of_same_video[dataset](clip) if of_same_video else ())):
-            rest[dataset][same] = None
+        rest[dataset][clip] = None
+        if of_same_video:
+            for sibling in of_same_video[dataset](clip):
+                rest[dataset][sibling] = None
     _exclude_validation_videos(holdouts, held_out, rest)
     if not any(shape is not None for clips in rest for shape in clips):
         raise ConfigError(

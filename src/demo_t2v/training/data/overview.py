@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 import textwrap
 from collections import Counter
@@ -88,28 +89,33 @@ def log_video_summary(
                 f"{source.bad.where}: Using the content and motion columns as separate prompts "
                 "(p_separate_prompts)."
             )
-        for line in (
-            *_check_captions(captions, vocabulary),
-            *(_check_caption_lengths(source, clip) if clip else ()),
-        ):
+        problems = list(_check_captions(captions, vocabulary))
+        if clip:
+            problems += _check_caption_lengths(source, clip)
+        for line in problems:
             _log.warning("%s: %s", source.bad.where, line, extra={"each": True})
 
 
 def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
     """Summarize the video, image and clip counts, and the durations and shapes of the videos."""
     videos = [file for file in files if file.rate]
-    images, parts = len(files) - len(videos), []
+    images = len(files) - len(videos)
+    parts = []
     if videos:
         seconds = sorted(float(file.frames / file.rate) for file in videos)
         length = " to ".join(dict.fromkeys(f"{value:.1f}" for value in (seconds[0], seconds[-1])))
         shapes = Counter(map(_classify_aspect_ratio, videos)).most_common()
         named = ", ".join(f"{count:,} {shape}" for shape, count in shapes)
-        parts.append(f"{len(videos):,} video{'s' * (len(videos) > 1)} of {length} s ({named})")
+        parts.append(f"{_format_count(len(videos), 'video')} of {length} s ({named})")
     if images:
-        parts.append(f"{images:,} image{'s' * (images > 1)}")
+        parts.append(_format_count(images, "image"))
     among = f"{rows:,} rows, including " if rows > MAX_INSPECTED_VIDEOS else ""
     summary = among + " and ".join(parts)
     return f"{summary}, in {clips:,} clips" if clips > len(files) else summary
+
+
+def _format_count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}s" if count > 1 else f"{count:,} {noun}"
 
 
 def _classify_aspect_ratio(video: VideoMetadata) -> str:
@@ -125,18 +131,16 @@ def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> I
         for text in captions
         if infer_media_type_from_extension(text) or _FILE_NAME_PATTERN.fullmatch(text)
     ]
-    examples = format_examples([*dict.fromkeys(names)])
-    if names:
-        looks = "caption looks like a file name"
-        looks = looks if len(names) == 1 else "captions look like file names"
-        yield f"{len(names):,} {looks}: {examples}"
-    unknown = Counter(
-        word
-        for text in captions
-        for word in (vocabulary.find_unknown_words(text) if vocabulary else ())
-    )
+    examples = format_examples(list(dict.fromkeys(names)))
+    if len(names) == 1:
+        yield f"1 caption looks like a file name: {examples}"
+    elif names:
+        yield f"{len(names):,} captions look like file names: {examples}"
+    if not vocabulary:
+        return
+    unknown = Counter(word for text in captions for word in vocabulary.find_unknown_words(text))
     if unknown:
-        count = f"{len(unknown):,} word{'s' * (len(unknown) > 1)}"
+        count = _format_count(len(unknown), "word")
         words = format_examples([word for word, _ in unknown.most_common()])
         yield f"The captions contain {count} that the model was not trained on: {words}"
 
@@ -146,15 +150,14 @@ def _check_caption_lengths(source: VideoClips, clip: Path) -> Iterator[str]:
 
     In a large dataset, only an evenly spaced subset of the captions is checked.
     """
-    rows = range(0, len(source), -(-len(source) // _MAX_TOKENIZED_ROWS))
+    rows = range(0, len(source), math.ceil(len(source) / _MAX_TOKENIZED_ROWS))
     captions = [(row, text) for row in rows for text in source.get_captions(row)]
     encoder = CLIPTextConfig.from_pretrained(get_component_folder(clip, "content_encoder"))
     limit = encoder.max_position_embeddings
     tokenizer = load_tokenizer(get_component_folder(clip, "tokenizer"))
     tokens = tokenizer([text for _, text in captions], verbose=False).input_ids
-    if long := [
-        (row, ids) for (row, _), ids in zip(captions, tokens, strict=True) if len(ids) > limit
-    ]:
+    long = [(row, ids) for (row, _), ids in zip(captions, tokens, strict=True) if len(ids) > limit]
+    if long:
         row, ids = long[0]
         dropped = textwrap.shorten(
             str(tokenizer.decode(ids[limit - 1 : -1])), 60, placeholder=" ..."
@@ -178,7 +181,7 @@ def warn_about_cropped_clips(config: DenoiserTrainConfig) -> None:
 def warn_about_framing(videos: VideoClips, remedy: str) -> None:
     """Inspect a few videos. `remedy` is the advice to give if the crop cuts off motion."""
     _warn_about_small_videos(videos)
-    measured = [*_measure_videos(videos)]
+    measured = list(_measure_videos(videos))
     lost = {name: value for name, value, _ in measured if value > MAX_LOST_MOTION}
     bars = {name: value for name, _, value in measured if value > MAX_BARS}
     for found, problem in (
@@ -188,7 +191,10 @@ def warn_about_framing(videos: VideoClips, remedy: str) -> None:
         if found and 4 * len(found) >= len(measured):
             _log.warning(
                 "%s: In %d of %d inspected videos, such as %s, %s",
-                *(videos.bad.where, len(found), len(measured), next(iter(found))),
+                videos.bad.where,
+                len(found),
+                len(measured),
+                next(iter(found)),
                 problem.format(fmean(found.values())),
                 extra={"each": True},
             )

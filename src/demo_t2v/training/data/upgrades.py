@@ -139,17 +139,21 @@ def _has_captions(shard: Path, digest: str, cached: Sequence[str] | None) -> boo
         return True  # the shard may be a placeholder
     if digest not in ("", current) or (cached == [] and not digest):
         return False
-    captions = _iter_shard_captions(shard)  # in the order of the cached clips, with unusable ones
-    return all(caption in captions for caption in cached or ())
+    if cached is None:
+        return True
+    # The shard has the cached captions in the same order, with those of unusable videos between
+    # them. Each `in` consumes the iterator up to its match, and so checks the order too.
+    remaining = _iter_shard_captions(shard)
+    return all(caption in remaining for caption in cached)
 
 
 def _iter_shard_captions(shard: Path) -> Iterator[str]:
     for name, content in iter_shard_files(shard):
         with suppress(ValueError, AttributeError):
-            is_json = name.lower().endswith(".json")
-            yield from parse_captions(
-                json.loads(content).get("caption") if is_json else content.decode()
-            )
+            if name.lower().endswith(".json"):
+                yield from parse_captions(json.loads(content).get("caption"))
+            else:
+                yield from parse_captions(content.decode())
 
 
 def list_former_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> list[str]:
@@ -169,10 +173,10 @@ def list_former_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> list[
 def _list_path_variants(path: Path) -> list[str]:
     """Return the absolute path, plus the relative path if `path` is under the working directory."""
     absolute, cwd = path.absolute(), Path.cwd()
-    return [
-        str(absolute),
-        *([str(absolute.relative_to(cwd))] if absolute.is_relative_to(cwd) else []),
-    ]
+    variants = [str(absolute)]
+    if absolute.is_relative_to(cwd):
+        variants.append(str(absolute.relative_to(cwd)))
+    return variants
 
 
 class MisreadVideoFinder:
@@ -224,11 +228,11 @@ class MisreadVideoFinder:
         label = "ntsc" if checks_gaps else f"{reader}-{READER_VERSION}-{ranges}"
         if (marker := self._folder / f".{number:05d}.checked-{label}").exists():
             return []
-        found = [
-            source.get_display_name(row)
-            for row in rows
-            if (_had_uneven_gaps(source, row) if checks_gaps else was_misread(source, row, reader))
-        ]
+        if checks_gaps:
+            affected = [row for row in rows if _had_uneven_gaps(source, row)]
+        else:
+            affected = [row for row in rows if was_misread(source, row, reader)]
+        found = [source.get_display_name(row) for row in affected]
         if not found and len(self._chunks) > 1:  # a small cache is quick to check again
             with suppress(OSError):  # the cache may be read-only
                 marker.touch()
@@ -289,10 +293,10 @@ def was_misread_before_0_7(source: Path, sampling: ClipSamplingConfig) -> bool:
         closing(open_reader(source)) as video,
     ):
         total, rate = get_frame_count_and_rate(video, sampling)
-        has_pauses = rate != video.rate and total != video.count_frames()
-        return (
-            has_pauses or sum(get_orientation(next(video.iter_frames_at([video.first])))) % 2 == 1
-        )
+        if rate != video.rate and total != video.count_frames():  # the video has pauses
+            return True
+        first_frame = next(video.iter_frames_at([video.first]))
+        return sum(get_orientation(first_frame)) % 2 == 1  # an odd number of reflections
     return False
 
 
