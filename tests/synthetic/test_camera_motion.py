@@ -4,7 +4,7 @@ import pytest
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.inference.synthetic.default_model import route_prompt
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.loaders.built_in import BUILT_IN
 
 
 @pytest.mark.parametrize(
