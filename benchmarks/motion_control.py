@@ -46,8 +46,8 @@ from support.motion_control import (
 )
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.path_checks import check_writable
 from demo_t2v.evaluation.results import write_json
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.inference.jobs import make_jobs

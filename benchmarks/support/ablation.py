@@ -13,7 +13,8 @@ from typing import Final
 import numpy as np
 from filelock import FileLock, Timeout
 
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.text_files import read_json
 from demo_t2v.evaluation.statistics import estimate_mean
 

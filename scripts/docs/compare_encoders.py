@@ -46,7 +46,7 @@ from torch.nn import functional as F
 
 from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.config import load
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip

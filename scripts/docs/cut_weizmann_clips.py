@@ -17,8 +17,8 @@ import numpy as np
 from PIL import Image
 
 from demo_t2v.cli.errors import handle_cli_errors
-from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.path_checks import make_folder
 
 CAPTIONS: Final = Path(__file__).parents[2] / "data" / "weizmann"
 SIZE: Final = 64

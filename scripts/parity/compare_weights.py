@@ -25,8 +25,9 @@ from filelock import FileLock, Timeout
 from PIL import Image, ImageDraw
 
 from demo_t2v.cli.errors import handle_cli_errors
-from demo_t2v.core.atomic_io import atomic_write, hash_path
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.inference.outputs import read_manifest
 from parity.check_clone import read_git
 from parity.check_inputs import OUT, WeightFiles, find_weights, parse_options

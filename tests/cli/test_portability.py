@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import numpy as np
 import pytest
 
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.operating_system import describe_invalid_windows_name
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.folder import list_files

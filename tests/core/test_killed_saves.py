@@ -13,7 +13,8 @@ from unittest.mock import Mock, patch
 import pytest
 import torch
 
-from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, remove_stale_temp_files
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.temporary_files import make_unique_suffix, remove_stale_temp_files
 from demo_t2v.loaders.fingerprint import get_cache_root, get_cached_folder
 from demo_t2v.training.export import export_model
 from demo_t2v.training.recipe import runner

@@ -27,8 +27,8 @@ from transformers import (
     SiglipTokenizer,
 )
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor, compute_visibility_mask
 from demo_t2v.evaluation.extractors.image_encoders import ClipEmbedder, DinoEmbedder

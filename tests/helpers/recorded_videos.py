@@ -6,7 +6,7 @@ import numpy as np
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.data.video import write_video
 
 USUAL = get_video_settings(InferenceConfig(num_inference_steps=4, guidance_scale=1))

@@ -22,8 +22,8 @@ from unittest.mock import patch
 import torch
 from accelerate.state import AcceleratorState
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.launch import exit_process, get_rank
 from demo_t2v.training import checkpointing
 from demo_t2v.training.distributed import engines

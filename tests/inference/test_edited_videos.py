@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.videos import list_videos

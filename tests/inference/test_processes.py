@@ -21,8 +21,8 @@ from PIL import Image
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config import load as load_config
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import use_device
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.inference.backends.processes import Coordinator
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.inference.outputs import MANIFEST

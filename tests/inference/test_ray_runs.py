@@ -18,7 +18,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.inference.outputs import MANIFEST
 from helpers import program
 from helpers.processes import accept_interrupts, command_line, descendants, needs_proc, started

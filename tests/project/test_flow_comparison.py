@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.losses import optical_flow
 from demo_t2v.training import requirements
 from demo_t2v.training.metrics import read_records

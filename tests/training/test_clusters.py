@@ -162,7 +162,7 @@ def train_on_two_nodes(file, *folders):
 def test_finished_run_accepts_more_processes_but_no_other_settings(tmp_path):
     load(tmp_path, AUTOENCODER, "vae")
     file = tmp_path / "vae.yaml"
-    words = "batch_size=1", "log_dir=run", "num_steps=1"
+    words = "batch_size=1", "log_dir=run", "warmup_steps=0", "num_steps=1"
     done = in_process.run(tmp_path, "train", "--config", file, *words)
     assert done.returncode == 0, done.stderr
     before = {path: path.read_bytes() for path in tmp_path.rglob("*.safetensors")}
@@ -193,7 +193,7 @@ def test_device_option_selects_the_training_device(world, tmp_path, device):
     """Only a GPU trains in fp16, which logs a loss scale."""
     configure(world, tmp_path, "webvid")
     words = (*LATENTS, "latents=null", "num_steps=1", "mixed_precision=fp16", "--device", device)
-    words += ("model.temporal=false", "stills=true")
+    words += ("model.temporal=false", "stills=true", "warmup_steps=0")
     done = run(tmp_path, "train", "--config", "train.yaml", *words, command=ON_GPU)
     assert done.returncode == 0, done.stderr
     assert ("loss_scale" in metrics(tmp_path / "train")[0]) == (device != "cpu")

@@ -178,7 +178,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     lora = {"target": "network", "rank": 3, "alpha": 6}
-    config = student_stage(stages, "student-adapter", "num_steps=1", lora=lora)
+    config = student_stage(stages, "student-adapter", "num_steps=1", "warmup_steps=0", lora=lora)
     task = prepared_task(config)
     trained = {name for name, weight in task.model.named_parameters() if weight.requires_grad}
     layers = {name.partition(".lora_")[0] for name in trained}

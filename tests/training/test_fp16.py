@@ -25,7 +25,12 @@ from helpers import tiny_task
 
 type(get_accelerator()).is_fp16_supported = lambda _: True
 deepspeed_config.is_cpu_training = engines.is_cpu_training = lambda: False
-tiny_task.main(sys.argv[1:])
+for file in sys.argv[1:]:
+    try:
+        tiny_task.main([file])
+    except tiny_task.TrainingStopped as stopped:  # also a run that ends during the search
+        print(stopped, file=sys.stderr)
+        tiny_task.AcceleratorState._reset_state(reset_partial_state=True)
 """
 
 

@@ -71,7 +71,7 @@ def test_fp16_run_with_workers_previews_and_validation_resumes(world, tmp_path):
     configure(world, tmp_path, "webvid")
     words = ("train", "--config", "train.yaml", "latents=null", "mixed_precision=fp16")
     words += ("preview_prompts=[a frog]", "num_inference_steps=1", "validation_clips=1")
-    words += (f"num_workers={int(IS_FORK_SAFE)}",)
+    words += (f"num_workers={int(IS_FORK_SAFE)}", "warmup_steps=0")
     for steps in (1, 2):
         done = run(tmp_path, *words, f"num_steps={steps}", command=ON_GPU)
         assert done.returncode == 0, done.stderr

@@ -139,7 +139,7 @@ def test_lora_of_a_pruned_checkpoint_remains_readable(base: Path, tmp_path: Path
 @pytest.mark.slow
 def test_identical_lora_file_is_not_rewritten(base: Path, tmp_path: Path) -> None:
     """Older versions wrote metadata in random order, and manifests identify a LoRA by its hash."""
-    config = adapter_stage(base, tmp_path, "again", "num_steps=1")
+    config = adapter_stage(base, tmp_path, "again", "num_steps=1", "warmup_steps=0")
     stages.run(config)
     file = config.log_dir / "final" / LORA_WEIGHTS
     size = int.from_bytes(file.read_bytes()[:8], "little")

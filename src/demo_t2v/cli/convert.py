@@ -10,9 +10,9 @@ import typer
 
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.path_checks import check_path_unused
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import is_hub_id, is_official_checkpoint, locate

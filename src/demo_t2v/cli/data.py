@@ -11,11 +11,11 @@ from demo_t2v.cli.errors import advise_on_device_errors
 from demo_t2v.cli.options import drop_none
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
-from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_resources import check_frames_fit
 from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_RESOLUTION
 from demo_t2v.core.messages import format_examples, silence_library_logs
+from demo_t2v.core.path_checks import path_exists
 
 if TYPE_CHECKING:
     from demo_t2v.data.clips import CaptionedClip

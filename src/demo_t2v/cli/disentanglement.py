@@ -15,9 +15,10 @@ from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
 from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
-from demo_t2v.core.atomic_io import atomic_write, check_writable
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.path_checks import check_writable
 from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.synthetic.default_model import select_default_model

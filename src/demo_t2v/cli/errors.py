@@ -12,12 +12,12 @@ from typing import Any, Final
 import typer
 
 from demo_t2v.cli.flag_names import suggest_option
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import DEVICE_VARIABLE, as_device_error
 from demo_t2v.core.errors import CommandStopped, RankError, UserError
 from demo_t2v.core.launch import add_rank_prefix, get_rank
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.core.signals import StopSignal, prefer_stop_signal
 from demo_t2v.core.unused_packages import diagnose_broken_package
 

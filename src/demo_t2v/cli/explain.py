@@ -17,10 +17,11 @@ from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.shell import join_command
+from demo_t2v.core.temporary_files import make_unique_suffix, temporary_path
 from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prompt_jobs
 from demo_t2v.inference.outputs import move_to_free_name
 from demo_t2v.inference.request import check_speed

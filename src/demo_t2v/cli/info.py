@@ -21,8 +21,8 @@ from demo_t2v.cli.tables import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
+from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.inference.synthetic.default_model import select_default_model
 from demo_t2v.loaders.base_model import LoraRecord, identify_built_in_model

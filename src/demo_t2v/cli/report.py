@@ -9,7 +9,7 @@ import typer
 
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import make_folder
+from demo_t2v.core.path_checks import make_folder
 
 
 def report(

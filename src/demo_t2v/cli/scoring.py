@@ -17,12 +17,12 @@ from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import load
 from demo_t2v.config.inference import get_schema_options
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_RESOLUTION
 from demo_t2v.core.messages import format_examples
+from demo_t2v.core.path_checks import check_writable
 from demo_t2v.core.shell import join_command
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.metrics import MOTION_SIMILARITY

@@ -13,8 +13,9 @@ from demo_t2v.cli.options import check_png_path
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import atomic_write, check_writable
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.limits import MAX_SYNTHETIC_PROMPTS
+from demo_t2v.core.path_checks import check_writable
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.synthetic import DATASET_NAMES
 

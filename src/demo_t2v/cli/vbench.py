@@ -10,7 +10,7 @@ import typer
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.atomic_io import check_writable
+from demo_t2v.core.path_checks import check_writable
 
 vbench = typer.Typer(
     no_args_is_help=True, help="Evaluate videos with VBench, which runs in a separate environment."

@@ -31,8 +31,10 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.atomic_io import path_exists, sync_to_disk, temporary_path
+from demo_t2v.core.atomic_io import sync_to_disk
 from demo_t2v.core.operating_system import retry_while_in_use
+from demo_t2v.core.path_checks import path_exists
+from demo_t2v.core.temporary_files import temporary_path
 
 FINAL_FOLDER: Final = "final"
 MODEL_INDEX: Final = "model_index.json"

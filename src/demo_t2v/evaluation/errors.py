@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import EvaluationError, UserError
+from demo_t2v.core.path_checks import describe_os_error
 
 
 class MetricUnavailableError(EvaluationError):

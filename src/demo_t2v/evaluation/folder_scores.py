@@ -11,11 +11,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.core.atomic_io import check_folder_writable, make_folder
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.messages import format_examples
+from demo_t2v.core.path_checks import check_folder_writable, make_folder
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.folder import SCORE_TABLE
 from demo_t2v.data.video import ClipSamplingConfig

@@ -15,8 +15,8 @@ from typing import Final, Self, cast, overload
 import numpy as np
 from PIL import Image, ImageSequence
 
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import VideoError, prefix_errors
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
 from demo_t2v.data.video import ClipSamplingConfig

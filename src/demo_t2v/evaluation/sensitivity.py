@@ -22,7 +22,7 @@ from torch.nn.functional import cosine_similarity
 from transformers import CLIPTextModel
 
 from demo_t2v.backbones.activations import DENOISING_COMPONENTS
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.results import get_package_versions, keep_other_results, write_json
 from demo_t2v.evaluation.statistics import Estimate, estimate_mean

@@ -60,7 +60,7 @@ def resolve_columns(
         update = {"model": get_built_in_model_option(model.name)}
         columns = [replace(c, config=c.config.model_copy(update=update)) for c in columns]
         model = None
-    requests = []
+    requests: list[Request] = []
     for column, own in zip(columns, jobs, strict=True):
         check_device(column.config)  # fail before downloading anything
         warn_about_unused_options(column.config)

@@ -14,15 +14,10 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.atomic_io import (
-    FRAME_PATTERN,
-    make_unique_suffix,
-    move_path,
-    sync_tree,
-    temporary_path,
-)
+from demo_t2v.core.atomic_io import FRAME_PATTERN, move_path, sync_tree
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name
+from demo_t2v.core.temporary_files import make_unique_suffix, temporary_path
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     STDIN_PATH,

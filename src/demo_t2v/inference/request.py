@@ -14,8 +14,8 @@ from typing import Any, Final
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import FILE_OPTIONS, ResolvedConfig, get_video_settings
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash, get_public_name
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.progress import report_phase

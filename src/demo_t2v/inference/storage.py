@@ -14,9 +14,11 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, Self
 
-from demo_t2v.core.atomic_io import FRAME_PATTERN, file_lock, hash_path
+from demo_t2v.core.atomic_io import FRAME_PATTERN
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import get_public_name
+from demo_t2v.core.lock_files import file_lock
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
 from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.inference.records import VideoRecord

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.base_paths import find_base_path, format_base_path
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.loaders.fingerprint import hash_components

@@ -14,12 +14,15 @@ from typing import Final
 
 from filelock import FileLock, SoftFileLock, Timeout
 
-from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, remove_killed_write
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash, sort_paths
 from demo_t2v.core.messages import format_bytes, inform
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.core.progress import report_phase
 from demo_t2v.core.run_folder import LORA_WEIGHTS
+from demo_t2v.core.temporary_files import remove_killed_write
 from demo_t2v.loaders.model_folder import BASE_FOLDER, MODEL_FILES, get_component_folder
 from demo_t2v.loaders.weight_variants import get_weights_folder, list_component_weight_files
 

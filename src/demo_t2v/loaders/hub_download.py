@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import huggingface_hub as hub
 
-from demo_t2v.core.atomic_io import check_free_space
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.free_space import check_free_space
 from demo_t2v.core.hub import Repository, RepositoryError, download
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.hub_files import (

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import unquote
 
 from demo_t2v.config.official import suggest_clone
-from demo_t2v.core.atomic_io import check_path_accessible, describe_broken_link, path_exists
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.path_checks import check_path_accessible, describe_broken_link, path_exists
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, get_built_in_folder

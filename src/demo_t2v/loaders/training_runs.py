@@ -12,10 +12,10 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.checkpoint_state import CheckpointState, SourceModel
 from demo_t2v.core.errors import ModelError, NewerFormatError
 from demo_t2v.core.messages import inform, warn_once
+from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,

@@ -11,8 +11,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.core.progress import report_phase
 from demo_t2v.core.weight_files import check_legacy_format, check_weight_file
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from demo_t2v.core.atomic_io import check_free_space, get_free_space
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError, is_out_of_space
+from demo_t2v.core.free_space import check_free_space, get_free_space
 from demo_t2v.core.messages import format_bytes
 from demo_t2v.core.run_folder import EMA_WEIGHTS, RunFolder
 from demo_t2v.training.checkpoint_validation import list_problems

@@ -14,15 +14,10 @@ from typing import Final, Literal
 import torch
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.core.atomic_io import (
-    make_folder,
-    move_path,
-    remove_replaced_files,
-    sync_tree,
-    temporary_path,
-)
+from demo_t2v.core.atomic_io import move_path, sync_tree
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.messages import inform
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import (
     LORA_WEIGHTS,
     MODEL_INDEX,
@@ -30,6 +25,7 @@ from demo_t2v.core.run_folder import (
     choose_backup_folder,
     rename_output,
 )
+from demo_t2v.core.temporary_files import remove_replaced_files, temporary_path
 from demo_t2v.loaders.adapted import get_base_model_folder
 from demo_t2v.loaders.lora.files import read_lora
 from demo_t2v.loaders.model_folder import BASE_KEY, iter_components

@@ -19,10 +19,10 @@ from demo_t2v.conditioning.motion_tokens import (
     check_content_prompt,
     check_token_name,
 )
-from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import ConfigError, MotionTokenError, UserError
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.run_folder import (
     RunFolder,
 )

@@ -12,10 +12,10 @@ from transformers import CLIPTextModel
 
 from demo_t2v.config import read_json
 from demo_t2v.config.official import suggest_clone
-from demo_t2v.core.atomic_io import describe_broken_link
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.path_checks import describe_broken_link
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.components import (
     AUTOENCODER,

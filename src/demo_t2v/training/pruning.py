@@ -21,8 +21,8 @@ from itertools import dropwhile, pairwise
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.atomic_io import get_free_space
 from demo_t2v.core.errors import is_out_of_space
+from demo_t2v.core.free_space import get_free_space
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, contains_only_lora, parse_step
 from demo_t2v.training.checkpoint_validation import list_problems
 from demo_t2v.training.config import TrainConfig

@@ -8,10 +8,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from demo_t2v.core.atomic_io import check_path_valid, make_folder
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES, retry_while_in_use, try_lock
+from demo_t2v.core.path_checks import check_path_valid, make_folder
 
 _LONGEST_NAME: Final = 100
 """Length of the longest path inside a run folder: a temporary LoRA file in a checkpoint."""

@@ -20,10 +20,11 @@ from einops import rearrange
 from numpy.typing import NDArray
 from safetensors.torch import load_file
 
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory, get_process_device, is_cpu_training
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.progress import Advance, report_phase
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,

@@ -257,7 +257,7 @@ class RequestEvents:
         runs = []
         inputs: list[Any]
         for tab, button in layout.submit_buttons.items():
-            inputs: list[Any] = [model, *(layout.grid_prompts if tab == "grid" else prompts)]
+            inputs = [model, *(layout.grid_prompts if tab == "grid" else prompts)]
             runs.append(self._connect_button(button, self._bind_tab(tab), inputs))
         for button in layout.example_prompts:
             inputs = [model, button, layout.motion_prompt]

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 from demo_t2v.backbones.activations import ITEM_BYTES
 from demo_t2v.backbones.specs import DEMO, get_spec
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import inform
+from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.base_model import select_weights_version
 from demo_t2v.loaders.components import check_component

@@ -16,9 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.core.atomic_io import describe_os_error, hash_path
 from demo_t2v.core.errors import VideoError, prefix_errors
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import sort_paths
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_size, read_rgb_image

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from unicodedata import normalize
 
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import ClipError
 from demo_t2v.core.file_names import format_relative_path
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import find_clips, get_media_type, list_dataset_files
 from demo_t2v.data.video.paths import find_video

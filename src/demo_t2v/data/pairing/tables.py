@@ -8,9 +8,9 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.core.text_files import EncodingError
 from demo_t2v.data.pairing.columns import (
     Cells,

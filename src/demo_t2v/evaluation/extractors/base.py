@@ -18,7 +18,7 @@ from PIL import Image
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import (
     ConfigError,
@@ -27,8 +27,10 @@ from demo_t2v.core.errors import (
     UserError,
     summarize_error,
 )
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import silence_library_logs, warn_once
+from demo_t2v.core.path_checks import describe_os_error, make_folder
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor

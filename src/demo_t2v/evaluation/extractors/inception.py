@@ -11,10 +11,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.weight_files import check_legacy_format
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor

@@ -14,9 +14,9 @@ from packaging.version import Version
 from torch import nn
 from torch.nn import functional as F
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError, MissingTensorsError, ModelError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor

@@ -24,10 +24,11 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from demo_t2v.core.atomic_io import exists_uncached, temporary_path
 from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import RankError, UserError
 from demo_t2v.core.launch import connect_to_store, get_rank, get_world_size
+from demo_t2v.core.path_checks import exists_uncached
+from demo_t2v.core.temporary_files import temporary_path
 from demo_t2v.inference.jobs import Outcome
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan, PlannedVideo

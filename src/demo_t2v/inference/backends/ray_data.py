@@ -20,11 +20,11 @@ from typing import Any, Final
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.atomic_io import exists_uncached
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import inform, quote_value, warn_once
+from demo_t2v.core.path_checks import exists_uncached
 from demo_t2v.inference.backends.ray_cluster import (
     get_cluster_address,
     open_cluster,

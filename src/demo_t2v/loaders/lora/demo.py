@@ -22,9 +22,10 @@ from diffusers.utils.torch_utils import is_compiled_module
 from torch import Tensor, nn
 from transformers import CLIPTextModel
 
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.core.unused_packages import diagnose_broken_package, ignore_outdated_quantizers
 from demo_t2v.core.weight_files import save_tensors

@@ -15,8 +15,8 @@ import torch
 from diffusers.loaders.lora_base import LoraBaseMixin
 from torch import Tensor
 
-from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.loaders.base_model import METADATA_KEY
 from demo_t2v.loaders.lora.mixin import (

@@ -10,8 +10,9 @@ from typing import Final
 
 import numpy as np
 
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ClipError
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 

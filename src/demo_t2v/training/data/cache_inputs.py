@@ -12,7 +12,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from demo_t2v.core.atomic_io import atomic_write, hash_path
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.folder import list_dataset_files

@@ -10,8 +10,8 @@ from typing import Final
 
 from torch import Tensor
 
-from demo_t2v.core.atomic_io import check_free_space, get_free_space
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.free_space import check_free_space, get_free_space
 from demo_t2v.core.messages import format_bytes
 from demo_t2v.training.data.cache_files import (
     get_feature_path,

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 from safetensors import SafetensorError
 
-from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.messages import format_examples, inform
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.cache_files import (

@@ -25,8 +25,9 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, move_path
+from demo_t2v.core.atomic_io import atomic_write, move_path
 from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.temporary_files import make_unique_suffix
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.training.data.cache_files import ALTERNATIVES
 from demo_t2v.training.data.cache_metadata import CachedClips, CaptionAlternatives, ChunkMetadata

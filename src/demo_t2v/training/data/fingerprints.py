@@ -11,8 +11,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import UserError, VideoError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.shards import hash_shard_captions, list_shard_files

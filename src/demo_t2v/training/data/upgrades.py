@@ -23,8 +23,8 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import ClipError, ConfigError, VideoError
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.data.clips.frame_folders import list_frames, list_images
 from demo_t2v.data.clips.shards import hash_shard_captions, iter_shard_files
 from demo_t2v.data.clips.video_clips import VideoClips

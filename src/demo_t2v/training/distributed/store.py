@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.core.atomic_io import exists_uncached, temporary_path
 from demo_t2v.core.errors import CommandStopped, ConfigError
 from demo_t2v.core.launch import (
     connect_to_store,
@@ -22,6 +21,8 @@ from demo_t2v.core.launch import (
     is_multi_node,
 )
 from demo_t2v.core.nodes import COLLECTIVE_TIMEOUT, wait_for_nodes
+from demo_t2v.core.path_checks import exists_uncached
+from demo_t2v.core.temporary_files import temporary_path
 
 STOPPED: Final = "Another process stopped while preparing the feature cache. Check its output."
 _POLL_SECONDS: Final = 0.2

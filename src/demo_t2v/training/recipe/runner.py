@@ -16,14 +16,16 @@ from typing import Any, Final
 import torch
 from diffusers import AutoencoderKL
 
-from demo_t2v.core.atomic_io import atomic_write, make_folder, move_path, remove_killed_write
+from demo_t2v.core.atomic_io import atomic_write, move_path
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.launch import get_world_size, make_rank_environments
 from demo_t2v.core.messages import inform
 from demo_t2v.core.operating_system import block_shutdown_signals
+from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, choose_backup_folder
 from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
+from demo_t2v.core.temporary_files import remove_killed_write
 from demo_t2v.loaders.components import load_component
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS

@@ -16,8 +16,8 @@ from huggingface_hub import (
 )
 
 from demo_t2v.core import hub
-from demo_t2v.core.atomic_io import check_free_space
 from demo_t2v.core.errors import ModelError, UserError, summarize_error
+from demo_t2v.core.free_space import check_free_space
 from demo_t2v.core.messages import inform
 from demo_t2v.weights.convert.files import (
     AUTOENCODER,

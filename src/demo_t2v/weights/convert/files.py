@@ -32,8 +32,8 @@ import torch
 from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
-from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import ModelError, summarize_error
+from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.core.shell import join_command
 from demo_t2v.core.weight_files import check_legacy_format, diagnose_download, is_hub_cache_link
 from demo_t2v.loaders.readers import read_tensors

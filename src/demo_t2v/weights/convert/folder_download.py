@@ -13,9 +13,10 @@ from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_c
 from huggingface_hub.file_download import http_get
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
-from demo_t2v.core.atomic_io import describe_broken_link, make_folder, sync_to_disk
+from demo_t2v.core.atomic_io import sync_to_disk
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.hub import remove_killed_downloads
+from demo_t2v.core.path_checks import describe_broken_link, make_folder
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.core.weight_files import is_lfs_pointer
 from demo_t2v.weights.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
