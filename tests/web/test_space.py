@@ -120,7 +120,7 @@ def test_gpu_time_counts_every_denoised_frame(monkeypatch, changes, frames):
 class DeviceServer(BaseHTTPRequestHandler):
     """A mock ZeroGPU scheduler that grants `gpus` requests and then reports an exhausted quota."""
 
-    gpus = 3
+    gpus = 2  # an invalid request is refused before it takes a GPU
 
     def do_POST(self):
         response, code = {}, 200

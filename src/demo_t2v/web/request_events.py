@@ -265,7 +265,6 @@ class RequestEvents:
         for button in layout.motion_buttons:
             inputs = [button, model, *prompts]
             runs.append(self._connect_button(button, self._submit_motion, inputs, _ACCEPT_MOTION))
-        gr.on([button.click for button in panel.start_buttons], None, js="() => awaitResult()")
         canceled = panel.stop.click(None, cancels=runs, **UNQUEUED)
         canceled.then(self.stop, layout.visitor, panel.outputs, **UNQUEUED)
 
@@ -281,7 +280,8 @@ class RequestEvents:
         key, reply = layout.visitor, [layout.ticket, layout.accepted_motion]
         inputs = [key, *inputs, *layout.fields.values()]
         outputs = [*reply, layout.tabs, layout.prompt, layout.motion_prompt, *panel.outputs]
-        script = shorten_inputs(len(inputs))
+        shorten = shorten_inputs(len(inputs))
+        script = f"(...values) => {{ awaitResult(); return ({shorten})(...values); }}"
         submitted = button.click(submit, inputs, outputs, js=script, **UNQUEUED)
         submitted.failure(self.report_failed_submission, key, panel.outputs, **UNQUEUED)
         accepted = submitted.success(None, reply, js=on_reply, trigger_mode="multiple")
