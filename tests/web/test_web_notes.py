@@ -161,12 +161,12 @@ def stop_after_the_first_batch(page, monkeypatch):
 def test_stop_keeps_the_saved_videos_with_their_command(model, tmp_path, monkeypatch, tab):
     page = open_page(model, tmp_path, batch_size=1)
     get_status = stop_after_the_first_batch(page, monkeypatch)
-    submit(page, tab, "a car", "it falls\nit grows", repeat_times=2)
+    submit(page, tab, "a car", "it falls\nit grows", seed=3, repeat_times=2)
     assert "Stopped. Kept 1 of 2 videos" in get_status()
     (result,) = page.requests.visitors[KEY].history.results
     (saved,) = DEFAULT_FOLDER.glob("*.mp4")
     assert result.saved_names == [saved.name] == [result.videos[0].mp4.name]
-    done = in_process.run(tmp_path, *restore_paths(result.command, model))
+    done = in_process.run(tmp_path, *restore_paths(result.command, model), "--batch-size", "1")
     reproduced = [read_video(tmp_path / file)[0].tobytes() for file in done.stdout.splitlines()]
     assert read_video(saved)[0].tobytes() in reproduced
 
