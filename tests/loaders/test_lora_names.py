@@ -67,6 +67,14 @@ def test_config_in_the_folder_above_is_downloaded(tmp_path):
         assert [*read_lora("org/name/unet_lora/a.safetensors").alphas.values()] == [16]
 
 
+def test_subfolder_selects_among_the_files_of_a_repository(tmp_path):
+    for name in ("a/x.safetensors", "b/y.safetensors"):
+        write_lora(tmp_path / "hub/org/name" / name, RESAVED)
+    hub = type("Hub", (FolderHub,), {"folder": tmp_path / "hub", "sent": []})
+    with serve(hub) as address, hub_at(address, tmp_path):
+        assert find_lora_file("org/name", subfolder="b").name == "y.safetensors"
+
+
 @pytest.mark.parametrize("name", LORA_FILE_NAMES)
 def test_a_folder_that_loads_is_recognized_as_a_lora(tmp_path, name):
     file = write_lora(tmp_path / name, "unet.", build_base_model_metadata("toys"))

@@ -24,7 +24,7 @@ from demo_t2v.core.operating_system import (
     retry_while_in_use,
     try_lock,
 )
-from demo_t2v.core.path_checks import check_path_unused, check_path_valid, make_folder
+from demo_t2v.core.path_checks import check_path_unused, check_path_valid, make_folder, path_exists
 from demo_t2v.core.temporary_files import (
     DISK_ERRORS,
     get_partial_path,
@@ -111,20 +111,24 @@ def _set_aside(paths: Iterable[Path]) -> Iterator[None]:
     """Rename files and folders to temporary names, and delete them if the block succeeds.
 
     If a path cannot be renamed, as on Windows when it is in use, or if the block fails, all paths
-    are restored. Deleting them directly could leave half of a model or video.
+    are restored. Deleting them directly could leave half of a model or video. A path that cannot be
+    restored keeps its temporary name.
     """
-    with ExitStack() as delete, ExitStack() as restore:
-        for path in paths:
-            old = delete.enter_context(temporary_path(path, f"{make_unique_suffix()}.old"))
-            retry_while_in_use(functools.partial(path.rename, old))
+    moved = {path: get_partial_path(path, f"{make_unique_suffix()}.old") for path in paths}
+    with ExitStack() as restore:
+        for path, old in moved.items():
             restore.callback(_restore, old, path)
+            retry_while_in_use(functools.partial(path.rename, old))
         yield
         restore.pop_all()
+    for old in moved.values():
+        remove_if_possible(old)
 
 
 def _restore(old: Path, path: Path) -> None:
-    remove_path(path)
-    old.rename(path)
+    if path_exists(old):
+        remove_path(path)
+        retry_while_in_use(lambda: old.rename(path))
 
 
 def move_if_absent(partial: Path, path: Path) -> bool:

@@ -127,7 +127,7 @@ def remove_if_possible(path: Path) -> None:
 
 def remove_path(path: Path) -> None:
     """Delete a file or folder if it exists."""
-    if path.is_dir():
+    if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)

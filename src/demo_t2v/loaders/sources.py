@@ -168,7 +168,8 @@ def find_file(
     def select(files: Collection[str], others: Iterable[str]) -> str | None:
         if standard := [str(inside / name) for name in names if str(inside / name) in files]:
             return standard[0]
-        found = sorted(f for f in others if f.endswith(suffixes) and "/._" not in f"/{f}")
+        candidates = (f for f in others if PurePosixPath(f).is_relative_to(inside))
+        found = sorted(f for f in candidates if f.endswith(suffixes) and "/._" not in f"/{f}")
         if len(found) > 1:
             raise error(
                 f"{path.as_posix()} contains {len(found)} weight files. Specify which one to load, "

@@ -4,19 +4,23 @@
 
 1. An override in this command. Options such as `--steps` are overrides too.
 2. An override that the run remembers from an earlier command. It stays until rule 1, or an edit of
-   its key in the config file, replaces it. To notice such an edit, the run stores a hash of the
-   file's value next to the override. Secrets and the `COMMAND_KEYS` are never remembered.
+   its key or of its section's `type` in the config file, replaces it. To notice such an edit, the
+   run stores a hash of the file's value next to the override. Secrets and the `COMMAND_KEYS` are
+   never remembered.
 3. For a stage of a recipe, the value that the recipe sets.
-4. The value in the config file.
+4. The value in the config file. `train --clips` writes that file, `runs/NAME.yaml`, once: from the
+   overrides of its first command and the defaults of `lora_config`.
 5. The default that the key had when the run first used it, except for model names and the
    `COMMAND_KEYS`. A raised `keep_last` or `keep_every` stays even if its key is removed.
 6. The default in `training/config/`.
 
-A value of `auto` is derived from `num_steps` when the run starts, and then stays. Rules 2 and 5
-apply only to a command that continues a run: starting over forgets everything. If the command
-resumes a checkpoint of another run, it uses what that run remembers.
+A value of `auto` is derived from `num_steps` when the run starts, and then stays. So do the numbers
+that `list_derived_keys` finds in an older file. Rules 2 and 5 apply only to a command that
+continues a run: starting over keeps only the config file. If the command resumes a checkpoint of
+another run, it uses what that run remembers.
 
 Afterward, `preflight.prepare_config` applies the DeepSpeed JSON, the device and the base model.
+The JSON replaces the values of rules 2 to 6, whereas a conflict with rule 1 is refused.
 A recipe with a time budget adds its plan as overrides that are not remembered.
 
 | File in the run folder | Contents | Used for |

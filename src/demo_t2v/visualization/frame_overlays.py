@@ -16,8 +16,8 @@ from PIL import Image, ImageDraw, ImageFont
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import encode_gif
 from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid
+from demo_t2v.visualization.labels import fit_labels
 from demo_t2v.visualization.normalized_flow import estimate_flow
-from demo_t2v.visualization.text import wrap_text
 
 HEIGHT: Final = 160
 """Default height of an enlarged frame, in pixels."""
@@ -28,7 +28,7 @@ EXPLANATION_COLUMNS: Final = 8
 _FIGURE_HEIGHT: Final = 256
 _FIGURE_COLUMNS: Final = 4
 _FIGURE_FONT_SIZE: Final = 26
-_TITLE_SCALE: Final = 0.55  # `wrap_text` measures text in a font of about this relative size
+_TITLE_SCALE: Final = 0.55  # `fit_labels` measures text in a font of about this relative size
 
 _FLOW_CELLS: Final = 6  # along the shorter side of a frame; each cell gets at most one arrow
 _ARROW_GAIN: Final = 3.0  # arrow length relative to the displacement between two frames
@@ -103,7 +103,7 @@ def draw_attention(
     legend = draw_color_bar("Row minimum", "Row maximum", _FIGURE_FONT_SIZE)
     figure = _compose_figure(rows, headings, indices, legend)
     width = round(figure.width * _TITLE_SCALE)
-    lines = [line for title in titles for line in wrap_text(title, width, 1)]
+    lines = fit_labels(titles, width, 1)
     return make_image_grid([*([_render_text(line)] for line in lines), [figure]])
 
 

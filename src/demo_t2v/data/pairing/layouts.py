@@ -3,16 +3,19 @@
 **Which file has the captions?** The file that the user passes. Otherwise, the folder is searched
 for the first layout that fits (`_LayoutSearch`):
 
-1. A `.txt` or `.caption` file next to every clip (`sidecars`).
+1. A `.txt` or `.caption` file next to every clip (`sidecars`), unless one is empty or corrupt.
+   Clips with a rare extension, such as `.wmv`, need none if the folder also has common ones.
 2. A table at the top of the folder that names an existing clip: `metadata.csv` or `captions.csv`
    in any table format, then another table, then `metadata.txt` or `captions.txt` (`folder_tables`).
+   An unreadable `metadata.csv` is an error, and one without its videos excludes the others here.
 3. Tables in subfolders that together hold all clips, if no clip has a caption file next to it and
    no table of rule 2 merely lacks its videos. Each subfolder is searched from rule 1.
 4. A caption file for every clip, in any folder: text files, or else JSON files.
 5. Any other table or text file that names an existing clip, in the order of rule 2.
 6. An incomplete layout: caption files for only some clips, or else a table without its videos.
 
-If the user names a path or caption column, rules 1 and 4 skip the text files.
+If the user names a path or caption column, rules 1 and 4 skip the text files. WebVid's `videoid`
+and `name` do not count, because they are a config's defaults.
 
 **Which row of a table or list belongs to a clip?** The first that fits (`rules`):
 

@@ -21,12 +21,14 @@ The other inputs are the rows' time ranges, the video and row of a replacement f
 a shard's content, and the files of a custom or decoded dataset. A row that is added or removed
 shifts all later rows, so rule 7 also applies to the later chunks.
 
-Moving, copying or deleting video files changes nothing, but adding a feature is refused if it needs
-a deleted video. In a dataset without a caption table, deleting a video also removes its row.
+A video with the same folder, size and modification time counts as unchanged. Moving or copying the
+whole dataset changes nothing, and neither does deleting a video, but adding a feature is refused if
+it needs that video. In a dataset without a caption table, deleting a video also removes its row.
 
 `CacheChecker.explain_staleness` applies rules 1 to 10, and `CacheWriter` prints the changes that it
-names. Rule 11 is `CacheChecker.list_files_of_other_clips`. For what the files of earlier releases
-do not record, see `upgrades`.
+names. Rule 11 is `CacheChecker.list_files_of_other_clips`. It may instead refuse the cache, and it
+also deletes the features that this run does not use. For what the files of earlier releases do not
+record, see `upgrades`.
 """
 
 from __future__ import annotations
