@@ -357,7 +357,7 @@ def test_learn_motion_command_writes_a_token_file(
     """The inputs are a video file and a folder of frames."""
     write_video(np.stack([picture(n, 32, 32) for n in range(4)]), tmp_path / "frames", 8, "png")
     words = ("learn-motion", clip, "frames", "--name", "hop", "--model", model)
-    options = ("--content", "a car", "--steps", 2, "--vectors", 3, "--seed", 5)
+    options = ("--content", "a car", "--steps", 1, "--vectors", 3, "--seed", 5)
     with patch("demo_t2v.training.motion_tokens.MotionTokenTask", wraps=MotionTokenTask) as task:
         done = in_process.run(tmp_path, *words, *options)
     assert done.returncode == 0, done.stderr

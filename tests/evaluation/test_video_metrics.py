@@ -426,7 +426,8 @@ def test_results_name_the_variant_and_weights(tmp_path, clip_folder):
     tree = json.loads((tmp_path / "r.json").read_bytes())
     options = [metric.pop("missing_option") for metric in tree["metrics"]]
     assert {*options} == {
-        *("", "--clip", "--dino", "--raft", "--inception", "--clip-fid", "--i3d", "--videomae")
+        *("", "--clip", "--dino", "--raft", "--inception", "--clip-fid", "--i3d", "--videomae"),
+        "--real",
     }
     (tmp_path / "old.json").write_text(json.dumps(tree | {"format": 2}))
     assert [each.missing_option for each in read_results(tmp_path / "old.json").metrics] == options

@@ -78,7 +78,8 @@ def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
         files += done.stdout.splitlines()
     assert len(files) == len(set(files)) >= len(commands) - 2
     assert {record["model"] for record in read_manifest(folder / "outputs").values()} == {"tiny"}
-    assert "instead of" not in caplog.text
+    (rewrite,) = {message for message in caplog.messages if "instead of" in message}
+    assert "slowly" in rewrite  # the adverb of `--speed`
     assert "not trained on" not in caplog.text
     for words in commands:
         done = in_process.run(folder, "generate", *words)
@@ -162,8 +163,9 @@ def test_unsupported_speeds(tmp_path: Path, prompt: str, speed: str, error: str)
 )
 def test_only_untrained_settings_warn(tmp_path: Path, options, named, caplog) -> None:
     generate(tmp_path, options)
-    assert len(caplog.messages) == len(named)
-    assert all(word in caplog.text for word in named)
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert len(warnings) == len(named)
+    assert all(word in " ".join(warnings) for word in named)
 
 
 @pytest.mark.slow

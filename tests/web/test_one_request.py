@@ -246,7 +246,7 @@ def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
                 return second && [first.click(), second.click()];
             }"""
         )
-        expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
+        expect(tab.panel.get_by_role("note").filter(has_text="Ignored a click")).to_be_visible()
         wait().continue_()
     model.finish(tab, "broken")
     (request,) = model.requests

@@ -362,7 +362,7 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         (tmp_path / file).write_text("prompt\na frog\n")
     read = []
 
-    def prepare(_, jobs, *__):
+    def prepare(_, jobs, *__, **_options):
         read.append(jobs)
         raise UserError("enough")
 

@@ -13,7 +13,7 @@ import typer
 
 from demo_t2v.cli.flag_names import suggest_option
 from demo_t2v.core.devices import DEVICE_VARIABLE, as_device_error
-from demo_t2v.core.errors import CommandStopped, RankError, UserError
+from demo_t2v.core.errors import CommandStopped, RankError, UserError, get_user_notes
 from demo_t2v.core.launch import add_rank_prefix, get_rank
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
@@ -78,10 +78,10 @@ def advise_on_device_errors(
 
 
 def _append_notes(line: str, error: Exception) -> str:
-    """Append what callers have added to an exception with `add_note`."""
+    """Append what callers have added to an exception with `add_user_note`."""
     if not line:
         return ""
-    for note in getattr(error, "__notes__", ()):
+    for note in get_user_notes(error):
         line = f"{line.rstrip('.')}. {' '.join(note.split())}"
     return line
 

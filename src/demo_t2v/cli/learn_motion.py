@@ -85,6 +85,8 @@ def learn_motion(
             base = load_flags(options)
             settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
             settings |= {"name": name, "content": content, "seed": base.seed}
+            if steps == 1:  # the first step of a warmup has a learning rate of 0
+                settings["warmup_steps"] = 0
             settings["log_dir"] = get_cache_root() / "motion-words"
             config: MotionTokenTrainConfig = load(MotionTokenTrainConfig, None, (), settings)
             if "model" not in base.model_fields_set:

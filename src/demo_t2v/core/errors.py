@@ -138,3 +138,14 @@ def prefix_errors(source: Path) -> Iterator[None]:
         yield
     except VideoError as error:
         raise VideoError(f"{source}: {error}") from None
+
+
+def add_user_note(error: Exception, note: str) -> None:
+    """Add a note that the CLI also prints. Other notes hold tracebacks, which it hides."""
+    error.add_note(note)
+    vars(error).setdefault("user_notes", []).append(note)
+
+
+def get_user_notes(error: Exception) -> list[str]:
+    """Return the notes that `add_user_note` has added."""
+    return getattr(error, "user_notes", [])

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from demo_t2v.core.checkpoint_state import CheckpointState
-from demo_t2v.core.errors import ConfigError, is_out_of_space
+from demo_t2v.core.errors import ConfigError, add_user_note, is_out_of_space
 from demo_t2v.core.free_space import check_free_space, get_free_space
 from demo_t2v.core.messages import format_bytes
 from demo_t2v.core.run_folder import EMA_WEIGHTS, RunFolder
@@ -90,9 +90,8 @@ def name_backups_if_disk_is_full(folders: Sequence[Path]) -> Iterator[None]:
             backups = [backup for folder in folders for backup in RunFolder(folder).list_backups()]
             if is_full and backups:
                 kept = ", ".join(f"{path} ({format_bytes(_measure(path))})" for path in backups)
-                error.add_note(
-                    f"Earlier work is kept in {kept}. Move or delete what you do not need."
-                )
+                note = f"Earlier work is kept in {kept}. Move or delete what you do not need."
+                add_user_note(error, note)
         raise
 
 
