@@ -32,7 +32,7 @@ def test_random_text_encoder_weights_are_refused(tmp_path, old, new, missing):
     weights = {key.replace(old, new): value for key, value in load(file.read_bytes()).items()}
     weights["unused"] = weights["encoder.final_layer_norm.weight"].clone()
     save_file(weights, file)
-    with pytest.raises(ModelError, match=f"such as {missing}") if missing else nullcontext():
+    with pytest.raises(ModelError, match=rf"missing \({missing}") if missing else nullcontext():
         load_runner(tmp_path, height=32, width=32, num_frames=9)
 
 

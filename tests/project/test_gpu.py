@@ -27,7 +27,7 @@ from helpers.tiny_video_models import ltx_components, wan_components
 
 def frames(folder: Path) -> NDArray[np.float64]:
     """Load the frames of all videos, which are stored as folders of PNG files."""
-    files = sorted(folder.rglob("*.png"))
+    files = sorted(folder.rglob("[0-9]*.png"))
     return np.stack([np.asarray(Image.open(file), float) for file in files])
 
 

@@ -202,7 +202,7 @@ def test_invalid_arguments_exit_with_code_2(
 def test_tiny_recipe_runs_end_to_end(tmp_path: Path) -> None:
     command = [PYTHON, "scripts/train_sprites.py", "--world", "tiny", "--out", str(tmp_path)]
     command += ["--processes", "1", "--score", "1", "1"]
-    command += ["num_steps=1", "batch_size=2", "tensorboard=null"]
+    command += ["num_steps=1", "warmup_steps=0", "batch_size=2", "tensorboard=null"]
     command += ["mixed_precision=no"]  # many CPUs emulate bf16; `test_recipe.py` runs it
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

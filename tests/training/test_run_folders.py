@@ -108,10 +108,11 @@ def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
         shutil.rmtree(copy / folder)
     for path in [*copy.rglob("*")]:
         path.with_name(f"._{path.name}").write_bytes(b"\0\5\x16\7".ljust(4096, b"\0"))
+    overrides = (*SCRATCH[4:], "warmup_steps=0")
     words = {
         "--name": (*SCRATCH, "--name", name),
         "--recipe": ("train", "--recipe", f"runs/{name}/configs/recipe.yaml"),
-        "--config": ("train", "--config", f"runs/{name}/configs/demo.yaml", *SCRATCH[4:]),
+        "--config": ("train", "--config", f"runs/{name}/configs/demo.yaml", *overrides),
     }[how]
     original = (clips / "runs/first").rename(clips.parent / "away")
     try:

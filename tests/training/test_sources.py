@@ -251,9 +251,10 @@ def test_unusable_samples_are_skipped_and_reported(tmp_path: Path) -> None:
     stream = ShardedClips(tmp_path, **SMALL)
     assert [c.caption for c in stream] == ["c", "c"]
     assert (stream.bad.tried, stream.bad.num_failed) == (5, 3)
-    assert set(stream.bad.reasons) == {"damaged", "empty", "mute"}
-    assert "`caption`" in stream.bad.reasons["mute"]
-    assert "empty" in stream.bad.reasons["empty"]
+    reasons = stream.bad.reasons
+    assert set(reasons) == {f"k in sample {name}" for name in ("damaged", "empty", "mute")}
+    assert "`caption`" in reasons["k in sample mute"]
+    assert "empty" in reasons["k in sample empty"]
 
 
 def write_downloads(shard: Path, videos: list[bytes | None], extension: str = "mp4") -> None:

@@ -200,7 +200,8 @@ def test_unusable_videos_are_excluded_from_sheet_and_previews(
     folder = Path(shutil.copytree(clips, tmp_path / "clips"))
     (folder / "-.mp4").write_bytes(b"a torn download")  # sorts first
     (folder / "-.txt").write_text("of a bad video")
-    train(tmp_path, folder, "--model", flat_folder, "num_steps=1", "tensorboard=off")
+    overrides = ("num_steps=1", "tensorboard=off", "train_dataset.max_bad_share=1")
+    train(tmp_path, folder, "--model", flat_folder, *overrides)
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert config.preview_prompts == "captions"
     with Image.open(tmp_path / "runs/mine.jpg") as sheet:

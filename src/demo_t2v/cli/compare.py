@@ -49,7 +49,7 @@ demo-t2v compare --prompts prompts/examples.csv --run runs/backward
 
 demo-t2v compare "a dog runs in the park" --vary guidance_scale=1,2,4
 
-demo-t2v compare "a tiger walks" --run runs/backward --vary lora_strength=0.5,1
+demo-t2v compare "a dog walks" --run runs/backward --vary lora_strength=0.5,1
 
 demo-t2v compare --prompts prompts/examples.csv --vary model=tiny,toys"""
 SETTINGS: Final = {"epilog": _EXAMPLES}
