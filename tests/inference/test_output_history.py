@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, patch
 
-import numpy as np
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
@@ -199,18 +198,6 @@ def test_moved_rows_of_one_prompt_keep_their_own_motions(cli, folder):
     assert len(run(cli, folder, generate((runs, walks, jumps)))) == 1
     run(cli, folder, generate((runs, walks, jumps), steps=3), overwrite=True)
     assert list_inputs(folder, "num_inference_steps") == ["3"] * 3
-
-
-def test_a_moved_row_keeps_its_video_if_only_its_line_breaks_changed(tmp_path):
-    def make_job(name, negative):
-        row = PromptRow((name, "a dog"), negative_prompt=negative, is_numbered=True)
-        return make_row_jobs([row], InferenceConfig())[0]
-
-    settings = {"fps": 8, "format": "mp4", "height": 32, "width": 32}
-    folder = FolderWriter(tmp_path, "sprites", settings, "12ab")
-    folder.save(make_job("1", "dark\r\nblurry"), np.zeros((2, 32, 32, 3), np.uint8))
-    assert folder.find_missing_jobs([make_job("2", "dark\nblurry")]) == []
-    assert folder.find_missing_jobs([make_job("2", "dark")])
 
 
 @pytest.mark.parametrize("column", ["id", "motion", "seed", "motion with one seed"])

@@ -17,10 +17,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError, VideoError
 from demo_t2v.core.file_names import slugify
 from demo_t2v.data.video import read_video
-from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.jobs import Job, PromptRow, make_row_jobs
 from demo_t2v.inference.outputs import MANIFEST, make_file_name, read_manifest
 from demo_t2v.inference.storage import RemoteFolder
 from helpers.disks import use_poor_disk
@@ -460,3 +461,15 @@ def test_video_that_a_running_command_records_later_is_not_set_aside(folder: Fol
     folder.folder.append_record(record)
     assert folder.save(other, FRAMES)["file"] != record["file"]
     assert folder.find_missing_jobs([ROCKET, other]) == []
+
+
+def test_a_moved_row_keeps_its_video_if_only_its_line_breaks_changed(tmp_path):
+    def make_job(name, negative):
+        row = PromptRow((name, "a dog"), negative_prompt=negative, is_numbered=True)
+        return make_row_jobs([row], InferenceConfig())[0]
+
+    settings = {"fps": 8, "format": "mp4", "height": 32, "width": 32}
+    folder = FolderWriter(tmp_path, "sprites", settings, "12ab")
+    folder.save(make_job("1", "dark\r\nblurry"), np.zeros((2, 32, 32, 3), np.uint8))
+    assert folder.find_missing_jobs([make_job("2", "dark\nblurry")]) == []
+    assert folder.find_missing_jobs([make_job("2", "dark")])

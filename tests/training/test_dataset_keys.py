@@ -95,7 +95,7 @@ def configure(inputs: Path, dataset: Any, **changes: Any) -> Any:
 def identify_cache(config: Any) -> tuple[str, Any]:
     """Return the cache key and the file statistics, which decide whether a chunk is reused."""
     chunks = open_chunks(config)
-    return compute_cache_key(config, chunks), chunks.get_file_stats(0)
+    return compute_cache_key(config, chunks), chunks.read_row_versions(0)
 
 
 def hash_samples(inputs: Path, dataset: Any, count: int = 4, num_frames: int = 2) -> list[str]:
