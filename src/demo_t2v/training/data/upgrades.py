@@ -10,6 +10,7 @@
 | Before 0.24 | The captions of shards are not recorded |
 | Before 0.29 | No `inputs`, and a sample of a long table's videos and of a shard's captions |
 | Before 0.29 | Reader 3 ignores time ranges, and takes stray images for frames |
+| 0.29 | Reader 4 ignores the transparency of a WebM video whose alpha tag is in upper case |
 """
 
 from __future__ import annotations
