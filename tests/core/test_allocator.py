@@ -17,6 +17,7 @@ from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
+from helpers.backbone_runs import save_wan
 from helpers.systems import needs_package
 
 PROGRAM = """
@@ -144,7 +145,7 @@ def test_memory_is_kept_only_for_batches_that_leave_room(flat_folder, monkeypatc
     large = small.model_copy(update={"height": 64, "width": 64})
     components = memory.collect_component_infos(model)
     batch = memory.build_batch_spec(model, large, 1)
-    budget = memory.estimate_peak_memory(components, batch, memory.MemoryPlan(16), "cpu")
+    budget = memory.estimate_peak_memory(components, batch, memory.MemoryPlan(16), "cpu") - 1
     if limit == "max_memory":
         small, large = (c.model_copy(update={"max_memory": budget}) for c in (small, large))
     elif limit == "container":
@@ -160,6 +161,19 @@ def test_memory_is_kept_only_for_batches_that_leave_room(flat_folder, monkeypatc
     for config in (small, large, small):  # as the web UI does with one loaded model
         replace(runner, config=config).denoise(make_jobs([("1", "a car")], 1, 0))
     assert kept == [True, False, True]
+
+
+def test_wan_needs_room_beyond_its_estimate(tmp_path):
+    save_wan(tmp_path, experts=1)
+    model = resolve(str(tmp_path))
+    config = model.resolve_config(InferenceConfig(device="cpu", height=64, width=64, num_frames=9))
+    components = memory.collect_component_infos(model)
+    batch = memory.build_batch_spec(model, config, 1)
+    plan = memory.MemoryPlan(config.decode_chunk_size)
+    estimate = memory.estimate_peak_memory(components, batch, plan, "cpu")
+    for budget, has_room in ((estimate, False), (2 * estimate, True)):
+        limited = config.model_copy(update={"max_memory": budget})
+        assert memory.has_room_for_freed_memory(components, batch, limited) == has_room
 
 
 def test_nothing_is_called_without_glibc(monkeypatch):

@@ -70,11 +70,11 @@ allocator retains freed memory. For the `sprites` model, the measured ratio is 2
 ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU value is an estimate and
 has not been measured.
 """
-_UNET_FRAGMENTATION, _DIT_FRAGMENTATION = 1.0, 3.0
-"""The RAM that `keep_freed_memory` may add to the estimate, in multiples of the activations.
+_DIT_FRAGMENTATION: Final = 3.0
+"""The RAM that `keep_freed_memory` may add to the estimate of Wan and LTX, in activations.
 
-DEMO models were measured to stay within the estimate. Wan's VAE exceeded it by up to 1.7 times the
-activations, and the amount varies from run to run.
+Wan's VAE exceeded the estimate by up to 1.7 times the activations, and the amount varies from run
+to run. DEMO models stay within the estimate.
 """
 _WARNING_FRACTION: Final = 0.4
 """Warn if even this fraction of the estimated activations does not fit."""
@@ -354,9 +354,10 @@ def has_room_for_freed_memory(
 ) -> bool:
     """Return True if a batch on the CPU fits the RAM and `max_memory` with `keep_freed_memory`."""
     plan = MemoryPlan(config.decode_chunk_size).with_options(config.vae_tiling, config.fp8)
-    activations = sum(estimate_activation_bytes(networks, request, plan).values())
-    fragmentation = _UNET_FRAGMENTATION if "unet" in networks else _DIT_FRAGMENTATION
-    needed = estimate_peak_memory(networks, request, plan, "cpu") + fragmentation * activations
+    needed: float = estimate_peak_memory(networks, request, plan, "cpu")
+    if "unet" not in networks:
+        activations = sum(estimate_activation_bytes(networks, request, plan).values())
+        needed += _DIT_FRAGMENTATION * activations
     ram = get_unused_ram() // get_local_world_size()
     return needed <= min(ram, config.max_memory or ram)
 
