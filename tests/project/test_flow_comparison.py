@@ -25,7 +25,7 @@ class SmallRaft(nn.Conv2d):
 
 @pytest.fixture
 def weights(tmp_path, monkeypatch):
-    """Prepare a one-step comparison, and return the path at which it expects RAFT's weights."""
+    """Prepare a two-step comparison, and return the path at which it expects RAFT's weights."""
     file = tmp_path / "raft.pth"
     models = SimpleNamespace(raft_small=SmallRaft)
     monkeypatch.setattr(optical_flow, "_import_raft_models", lambda: models)
@@ -34,7 +34,7 @@ def weights(tmp_path, monkeypatch):
     monkeypatch.setattr(compare_encoders, "THREADS", 1)
     monkeypatch.setattr(compare_encoders, "THINGS", ("car",))
     monkeypatch.setattr(compare_encoders, "MOTIONS", ("left", "up"))
-    args = "--out", tmp_path / "out", "--steps", 1, "--seeds", 1, "--raft-weights", file
+    args = "--out", tmp_path / "out", "--steps", 2, "--seeds", 1, "--raft-weights", file
     monkeypatch.setattr(sys, "argv", ["compare_encoders.py", *map(str, args)])
     return file
 
@@ -93,7 +93,7 @@ def test_interrupted_comparison_resumes(weights, tmp_path, monkeypatch, capsys):
     assert output.count("training in") == 1
     assert "| RAFT minus Lucas-Kanade |" in output
 
-    (runs,) = (tmp_path / "out").glob("1-steps/flow-*")
+    (runs,) = (tmp_path / "out").glob("2-steps/flow-*")
     names = "loss-off-0", "Lucas-Kanade-0", "RAFT-0"
     off, lucas_kanade, raft = (read_records(runs / name / "metrics.jsonl")[0] for name in names)
     assert "text_motion" not in off
