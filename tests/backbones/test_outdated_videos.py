@@ -53,7 +53,7 @@ def test_only_a_newly_recognized_expert_outdates_a_lora(tmp_path: Path) -> None:
     assert not is_outdated(save_wan(tmp_path / "single", experts=1), 4, lora=upper)
 
 
-def test_only_an_input_image_outdates_an_ltx_video_of_0_29(tmp_path: Path) -> None:
+def test_only_an_input_image_outdates_an_ltx2_video_of_0_29(tmp_path: Path) -> None:
     model = save_ltx2(tmp_path / "model")
     Image.new("RGB", (64, 64)).save(tmp_path / "a.png")
     assert is_outdated(model, 4, image=str(tmp_path / "a.png"))

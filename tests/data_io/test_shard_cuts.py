@@ -23,7 +23,7 @@ from demo_t2v.data.video.decoding import VideoReader
 from demo_t2v.data.video.hdr import HLG, PQ
 from helpers.numbered_videos import damage, numbers, picture, write_numbered
 from helpers.remuxed_videos import cut_start, remux, write_joined, write_packed
-from helpers.video_kinds import KINDS, Kind, write_kind
+from helpers.video_kinds import IS_PYAV_16, KINDS, Kind, write_kind
 
 RANGES = [(0, 0.5), (0.3, 1), (1.4, 1.9), (1.6, 2.1), (1.64, 2.4), (2.5, 3.3), (3.5, 99), (50, 60)]
 """Ranges of a 4 s video: at its start, around the keyframe at 1.6 s, at its end and past it."""
@@ -105,7 +105,7 @@ def test_every_kind_of_video_gives_the_clips_of_its_source(name, tmp_path):
     is_cut = assert_same_clips(write_kind(tmp_path / "film.mp4", KINDS[name]))
     if name in UNCUT_KINDS:
         assert not any(is_cut)
-    else:
+    elif not (IS_PYAV_16 and name.startswith("avi")):  # PyAV 16 stores these whole
         assert all(is_cut[:6])  # with a single keyframe, a range at the end needs all packets
 
 
@@ -128,7 +128,7 @@ def test_video_with_overlapping_timestamps_is_stored_whole(tmp_path):
 def test_ntsc_rate_selects_the_same_frames(container, tmp_path):
     rate = Fraction(30000, 1001)
     file = write_numbered(tmp_path / "film.mp4", 120, rate, format=container, g="25")
-    assert all(assert_same_clips(file))
+    assert all(assert_same_clips(file)) or (IS_PYAV_16 and container == "avi")
 
 
 @pytest.mark.parametrize(
@@ -178,6 +178,7 @@ def test_cut_keeps_a_pixel_aspect_ratio_that_overrides_the_codec(tmp_path):
     assert all(assert_same_clips(file))
 
 
+@pytest.mark.skipif(IS_PYAV_16, reason="PyAV 16 cannot write a rotation")
 def test_video_is_stored_whole_if_a_cut_would_lose_a_tag(tmp_path, monkeypatch):
     mux = cutting._mux
     file = write_numbered(tmp_path / "film.mp4", 120, rotation=90, g="30")

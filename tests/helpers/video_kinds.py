@@ -18,6 +18,7 @@ from PIL import Image
 
 from helpers.numbered_videos import picture
 
+IS_PYAV_16 = av.__version__.startswith("16.")
 RATE: Final = 25
 TOTAL: Final = 100
 HERTZ: Final = 48000
@@ -221,9 +222,10 @@ def _decoding_time(packet: av.Packet) -> Fraction:
 def _encode_frames(stream: av.VideoStream, kind: Kind) -> list[av.Packet]:
     base = Fraction(1, 1000) if kind.times is VARIABLE else Fraction(1, RATE)
     packets, scaler = [], VideoReformatter()
+    threads = {} if IS_PYAV_16 else {"threads": 1}
     for number, time in enumerate(kind.times):
         frame = av.VideoFrame.from_ndarray(picture(number, *kind.size))
-        frame = scaler.reformat(frame, format=kind.pixels, threads=1)
+        frame = scaler.reformat(frame, format=kind.pixels, **threads)
         frame.pts, frame.time_base = round(Fraction(time + kind.start, 1000) / base), base
         packets += stream.encode(frame)
     packets += stream.encode()

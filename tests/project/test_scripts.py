@@ -362,11 +362,11 @@ def test_encoder_comparison_runs_at_small_scale(
         for name in ("one encoder", "two encoders, all losses")
     }
     monkeypatch.setattr(compare_encoders, "NETWORKS", networks)
-    args = "--out", str(tmp_path), "--steps", "1", "--seeds", "1"
+    args = "--out", str(tmp_path), "--steps", "2", "--seeds", "1"
     monkeypatch.setattr(sys, "argv", ["compare_encoders.py", *args])
     compare_encoders.main()
     log, table = capsys.readouterr().out.split("| network |")
-    assert "two encoders, all losses, seed 0: step 1, loss" in log
+    assert "two encoders, all losses, seed 0: step 2, loss" in log
     rows = [line.split(" | ") for line in table.splitlines()[2:]]
     assert [row[0] for row in rows] == [f"| {name}" for name in networks]
     compare_encoders.main()
