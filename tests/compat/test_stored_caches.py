@@ -92,6 +92,7 @@ def test_complete_cache_needs_neither_its_videos_nor_write_access(
         slow("0.9", "cached.yaml", "runs/cached/latents"),
         ("0.28", "finished.yaml", "latents"),
         ("0.29", "finished.yaml", "latents"),
+        ("0.30", "finished.yaml", "latents"),
     ],
 )
 def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, tmp_path) -> None:

@@ -153,6 +153,7 @@ def test_runs_without_a_config_record_resume(release, name, options, losses, tmp
         ("0.29", "unfinished", "--config unfinished.yaml"),
         slow("0.29", "clips-unfinished", "--clips clips --name clips-unfinished"),
         slow("0.29", "scratch/demo", "--clips clips --from-scratch --name scratch"),
+        ("0.30", "unfinished", "--config unfinished.yaml"),
     ],
 )
 def test_runs_with_a_config_record_resume(release, name, options, tmp_path, caplog) -> None:
@@ -161,6 +162,13 @@ def test_runs_with_a_config_record_resume(release, name, options, tmp_path, capl
     stderr = resume_and_compare(unpack(release, tmp_path), name, f"train {options}")
     assert_no_change_is_reported(stderr + caplog.text)
     assert [*map(signal.getsignal, signals)] == handlers  # the host program keeps its handlers
+
+
+def test_requeued_job_continues_its_run(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    command = "train --config unfinished.yaml --resume none"
+    resume_and_compare(unpack("0.30", tmp_path), "unfinished", command)
 
 
 @pytest.mark.slow
@@ -220,6 +228,7 @@ def test_change_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None
             f"--clips clips --name clips-finished --model model num_steps=4 {LATER_OVERRIDES}",
         ),
         ("0.29", "finished", "--config finished.yaml"),
+        ("0.30", "finished", "--config finished.yaml"),
         *(
             slow("0.29", name, f"--config {name}.yaml")
             for name in ("restarted", "full", "distilled")

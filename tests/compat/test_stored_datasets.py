@@ -41,6 +41,13 @@ def test_eight_shards_per_rank_are_read_by_one_rank_each(tmp_path: Path) -> None
     assert not {key[0] for key in first} & {key[0] for key in second}  # the letter names the shard
 
 
+def test_cut_samples_give_the_frames_of_their_time_ranges(tmp_path: Path) -> None:
+    clips = ShardedClips(unpack("0.30", tmp_path, "shards") / "shards", **SAMPLING)
+    found = {clip.caption: {round(frame.mean() / 5) for frame in clip.frames} for clip in clips}
+    assert found["a dog runs"] <= {*range(12, 20)}
+    assert found["a dog sits"] <= {*range(34, 42)}
+
+
 def test_mirrored_video_is_read_as_it_is_displayed(tmp_path: Path) -> None:
     clips = unpack("0.7", tmp_path, "clips") / "clips"
     plain, mirrored = (read_frames(clips / f"{name}.mp4") for name in ("long", "mirrored"))

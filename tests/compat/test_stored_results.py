@@ -114,6 +114,7 @@ def test_synthetic_scores_go_into_cards_and_reports(release, model, scores, tmp_
         slow("0.6", "videos.json clips.json"),
         ("0.28", "videos.json"),
         ("0.29", "videos.json comparison/*.json"),
+        ("0.30", "comparison/*.json"),
     ],
 )
 def test_report_finds_the_evaluated_videos(release, patterns, tmp_path) -> None:
@@ -231,8 +232,9 @@ def test_cached_flow_is_neither_rewritten_nor_stale(
 
 
 @pytest.mark.slow
-def test_comparison_is_repeated_without_generating_a_video(tmp_path: Path) -> None:
-    stored = unpack("0.29", tmp_path)
+@pytest.mark.parametrize("release", ["0.29", "0.30"])
+def test_comparison_is_repeated_without_generating_a_video(release: str, tmp_path: Path) -> None:
+    stored = unpack(release, tmp_path)
     out = stored / "comparison"
     videos = read_times(out, "*/*.mp4", "*/manifest.jsonl")
     scores = {file: read_values(file) for file in out.glob("*.json")}
@@ -241,7 +243,8 @@ def test_comparison_is_repeated_without_generating_a_video(tmp_path: Path) -> No
     assert sorted(out.glob("*.json")) == sorted(scores)
     for file, values in scores.items():
         found = read_values(file)
-        assert -1 <= found.pop("motion similarity") <= 1  # the run's clips are stored with it
+        if release == "0.29":  # which lacked the metric, but stored the run's clips
+            assert -1 <= found.pop("motion similarity") <= 1
         assert found == pytest.approx(values, rel=0.02, abs=1e-4), file
     assert not (out / ".changed").exists()  # the report is recognized as unedited
 

@@ -42,6 +42,7 @@ COMMITS = {
     "0.26": "3b4bf01",
     "0.28": "bfdd60cb",
     "0.29": "56498079",
+    "0.30": "b6250c83",
 }
 """The commit of each release that has stored data, which is also the name of its folder."""
 _ARCHIVE = "stored.tar.xz"
