@@ -46,12 +46,17 @@ hypothesis.settings.register_profile("fixed", derandomize=True, deadline=None)
 hypothesis.settings.load_profile("fixed")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--gpu", action="store_true", help="Let the tests marked `gpu` use the GPU.")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Set up the environment and the fork server folder that all test processes share."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
     config.pluginmanager.register(network_guard)
-    hide_accelerators()
+    if not config.getoption("gpu"):
+        hide_accelerators()
     gc.set_threshold(50_000)  # as in the CLI; importing and building models create many objects
     config.add_cleanup(unfreeze_for_triton)
     if "FORK_SERVER" not in os.environ:
@@ -99,8 +104,12 @@ def skip_compiler_optimizations() -> None:
     os.environ.setdefault("TORCH_EXTENSIONS_DIR", str(cache / "torch_extensions/demo-t2v-tests"))
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Schedule long files first, so that they do not pile up on one core at the end of the run."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Skip the tests that need a hidden GPU, and schedule long files first."""
+    for item in items:
+        if item.get_closest_marker("gpu") and not config.getoption("gpu"):
+            item.add_marker(pytest.mark.skip(reason="Needs a GPU. Run `make test-gpu`."))
+    # Otherwise, long files would pile up on one core at the end of the run.
     items.sort(key=lambda item: not ("slow" in item.keywords or item.path.name in LONG_FILES))
 
 
