@@ -30,14 +30,25 @@ def compile_blocks(network: Any) -> None:
     Load LoRAs before calling this function. CUDA graphs are disabled because a block's graph would
     overwrite outputs that skip connections still need.
     """
-    increase_recompile_limit()
+    keep_recompile_limit(network)
     network.compile_repeated_blocks(dynamic=False)
 
 
-def increase_recompile_limit() -> None:
-    """Increase torch's recompilation limit (8 by default) so that every input shape is compiled."""
+def keep_recompile_limit(network: Any) -> None:
+    """Raise torch's recompilation limit (8 by default) in every thread that calls `network`.
+
+    Every input shape must be compiled, and torch 2.13 keeps the limit per thread.
+    """
+    _increase_recompile_limit()
+    if _increase_recompile_limit not in network._forward_pre_hooks.values():
+        network.register_forward_pre_hook(_increase_recompile_limit)
+
+
+def _increase_recompile_limit(*_: Any) -> None:
     import torch.compiler.config
 
+    if torch.compiler.is_compiling():
+        return
     config: Any = torch.compiler.config
     config.recompile_limit = max(config.recompile_limit, _RECOMPILE_LIMIT)
 

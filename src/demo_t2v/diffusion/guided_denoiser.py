@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
 from typing import Self
@@ -13,8 +14,10 @@ from torch import Tensor
 from demo_t2v.diffusion.caching import StepCache
 from demo_t2v.diffusion.guidance import PROMPTS, Condition, ContentMotionGuidance
 from demo_t2v.diffusion.windows import average_windows
+from demo_t2v.models.fused_kernels import find_kernels
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.models.unet import DemoUNet
+from demo_t2v.models.weight_layout import channels_last_weights
 
 
 @dataclass
@@ -37,7 +40,19 @@ class GuidedDenoiser:
     def __call__(self, latents: Tensor, timestep: Tensor) -> Tensor:
         noise_level = float(timestep) / self.num_train_timesteps
         guider = self.guider if self.adjust_guider is None else self.adjust_guider(self.guider)
+        if timestep.device != latents.device:  # unlike an upload, this does not wait for the GPU
+            timestep = latents.new_full((), timestep.item(), dtype=timestep.dtype)
         return guider(partial(self._predict, latents, timestep), noise_level)
+
+    @contextmanager
+    def sampling(self, device: torch.device) -> Iterator[None]:
+        """Prepare the UNet for a sampling loop on `device`, if it runs with the fused kernels."""
+        kernels = find_kernels(self.unet, device, self.dtype)
+        if kernels is None:
+            yield
+            return
+        with channels_last_weights(self.unet, kernels):
+            yield
 
     def select_frames(self, window: slice) -> Self:
         """Return a denoiser for a window of frames, slicing any per-frame embeddings."""

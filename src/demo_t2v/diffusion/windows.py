@@ -67,7 +67,9 @@ def split_windows(
     return [slice(start, min(start + window_frames, num_frames)) for start in starts]
 
 
-def compute_window_weights(windows: Sequence[slice]) -> list[Tensor]:
+def compute_window_weights(
+    windows: Sequence[slice], device: torch.device | None = None
+) -> list[Tensor]:
     """Return the per-frame blending weights (N,) of each window.
 
     The weights are triangular, such as 1, 2, 3, 2, 1, and are normalized so that they sum to 1 over
@@ -75,9 +77,9 @@ def compute_window_weights(windows: Sequence[slice]) -> list[Tensor]:
     """
     weights = []
     for window in windows:
-        index = torch.arange(1.0, window.stop - window.start + 1)
+        index = torch.arange(1.0, window.stop - window.start + 1, device=device)
         weights.append(torch.minimum(index, index.flip(0)))
-    total = torch.zeros(windows[-1].stop)
+    total = torch.zeros(windows[-1].stop, device=device)
     for window, weight in zip(windows, weights, strict=True):
         total[window] += weight
     return [weight / total[window] for window, weight in zip(windows, weights, strict=True)]
@@ -89,7 +91,8 @@ def average_windows(parts: Sequence[Tensor], windows: Sequence[slice], dim: int)
     shape[dim] = windows[-1].stop
     average = parts[0].new_zeros(shape)
     trailing = [1] * (len(shape) - 1 - dim)
-    for part, window, weight in zip(parts, windows, compute_window_weights(windows), strict=True):
+    weights = compute_window_weights(windows, average.device)
+    for part, window, weight in zip(parts, windows, weights, strict=True):
         frames = average.narrow(dim, window.start, part.shape[dim])
         frames += part * weight.to(part).view(-1, *trailing)
     return average

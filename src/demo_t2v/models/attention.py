@@ -16,9 +16,9 @@ from typing import Literal
 import torch
 from einops import rearrange
 from torch import Tensor, nn
-from torch.nn import functional as F
 
-from demo_t2v.models.device_layers import Linear, apply_in_chunks, scaled_dot_product_attention
+from demo_t2v.models.device_layers import Linear, apply_in_chunks
+from demo_t2v.models.ops import AddLayerNorm, GroupNorm, attention, geglu
 
 TransformerKind = Literal["content", "motion", "temporal"]
 
@@ -44,7 +44,7 @@ class Attention(nn.Module):
     def forward(self, x: Tensor, states: Tensor | None = None) -> Tensor:
         """Attend from x (N, T, C) to `states` (N, L, D), or to x itself if `states` is None."""
         query, keys, values = self._project_qkv(x, states)
-        return self._merge_heads(scaled_dot_product_attention(query, keys, values, self.backend))
+        return self._merge_heads(attention(query, keys, values, self.backend))
 
     def forward_with_attention_map(
         self, x: Tensor, states: Tensor, token_index: Tensor
@@ -85,9 +85,7 @@ class GEGLU(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """Project x from (..., C) to (..., inner)."""
-        value, gate = self.proj(x).chunk(2, dim=-1)
-        # Autograd would copy the operand that an in-place product overwrites.
-        return F.gelu(gate) * value if gate.requires_grad else F.gelu(gate).mul_(value)
+        return geglu(self.proj(x))
 
 
 class FeedForward(nn.Module):
@@ -116,11 +114,11 @@ class TransformerBlock(nn.Module):
         self, channels: int, heads: int, head_dim: int, cross_attention_dim: int | None
     ) -> None:
         super().__init__()
-        self.norm1 = nn.LayerNorm(channels)
+        self.norm1 = AddLayerNorm(channels)
         self.attn1 = Attention(channels, heads, head_dim, None)
-        self.norm2 = nn.LayerNorm(channels)
+        self.norm2 = AddLayerNorm(channels)
         self.attn2 = Attention(channels, heads, head_dim, cross_attention_dim)
-        self.norm3 = nn.LayerNorm(channels)
+        self.norm3 = AddLayerNorm(channels)
         self.ff = FeedForward(channels)
 
     def forward(
@@ -141,16 +139,16 @@ class TransformerBlock(nn.Module):
             The output (N, T, C) and the attention map (B, N/B*T) of the selected token. The map is
             None if `token_index` is None.
         """
-        x = repeat_batch(x + self.attn1(self.norm1(x)), copies)
+        x, h = self.norm1(x)
+        h = self.attn1(h)
+        x, h = self.norm2(repeat_batch(x, copies), repeat_batch(h, copies))
         token_map = None
         if encoder_hidden_states is None:
-            x = x + self.attn2(self.norm2(x))
+            h = self.attn2(h)
         else:
-            attended, token_map = self._cross_attention(
-                self.norm2(x), encoder_hidden_states, token_index
-            )
-            x = x + attended
-        return x + self.ff(self.norm3(x)), token_map
+            h, token_map = self._cross_attention(h, encoder_hidden_states, token_index)
+        x, h = self.norm3(x, h)
+        return x + self.ff(h), token_map
 
     def _cross_attention(
         self, x: Tensor, states: Tensor, token_index: Tensor | None
@@ -207,7 +205,7 @@ class Transformer(nn.Module):
         super().__init__()
         self.kind = kind
         inner = heads * head_dim
-        self.norm = nn.GroupNorm(groups, channels, eps=1e-6)
+        self.norm = GroupNorm(groups, channels, eps=1e-6)
         self.proj_in = Linear(channels, inner)
         block = TransformerBlock(
             inner, heads, head_dim, None if kind == "temporal" else cross_attention_dim

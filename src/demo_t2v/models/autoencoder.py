@@ -8,6 +8,9 @@ from einops import rearrange
 from torch import Tensor, nn
 
 from demo_t2v.core.pixel_range import check_pixel_range
+from demo_t2v.models.fused_kernels import use_kernels
+from demo_t2v.models.resnet import use_fused_layers
+from demo_t2v.models.unet import DemoUNet
 from demo_t2v.models.upsampling import use_subpixel_convs
 
 
@@ -15,6 +18,8 @@ def prepare_vae(vae: AutoencoderKL | None) -> None:
     """Adapt a pipeline's VAE in place, without changing its config or weights."""
     if isinstance(vae, nn.Module):
         use_subpixel_convs(vae)
+        use_fused_layers(vae)
+        vae.fused_kernels = getattr(vae, "fused_kernels", DemoUNet.fused_kernels)
         _fix_modelscope_tile_size(vae)
 
 
@@ -44,9 +49,8 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
     Frames are encoded in batches of size `chunk`, or all at once if `chunk` is None.
     """
     pixels = to_pixels(frames).to(vae.dtype)
-    parts = [
-        vae.encode(part).latent_dist.mean for part in torch.split(pixels, chunk or len(pixels))
-    ]
+    with use_kernels(vae, pixels) as pixels:
+        parts = [vae.encode(part).latent_dist.mean for part in pixels.split(chunk or len(pixels))]
     means: Tensor = torch.cat(parts).float() * vae.config.scaling_factor
     return means
 
@@ -64,7 +68,8 @@ def encode_posterior(vae: AutoencoderKL, clips: Tensor) -> tuple[Tensor, Tensor]
     Both are scaled float32 tensors of shape (B, C, F, h, w).
     """
     pixels = to_pixels(rearrange(clips, "b f h w c -> (b f) h w c")).to(vae.dtype)
-    posterior = vae.encode(pixels).latent_dist
+    with use_kernels(vae, pixels) as pixels:
+        posterior = vae.encode(pixels).latent_dist
     mean, std = (
         rearrange(
             part.float() * vae.config.scaling_factor, "(b f) c h w -> b c f h w", b=len(clips)
@@ -87,6 +92,7 @@ def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) 
     flat = rearrange(latents, "b c f h w -> (b f) c h w") / vae.config.scaling_factor
     if flat.device.type == "cpu":  # CPU convolutions are fastest in channels-last format
         flat = flat.contiguous(memory_format=torch.channels_last)
-    decoded = [vae.decode(part.to(vae.dtype)).sample for part in flat.split(chunk or len(flat))]
+    with use_kernels(vae, flat.to(vae.dtype)) as flat:
+        decoded = [vae.decode(part).sample for part in flat.split(chunk or len(flat))]
     video = rearrange(torch.cat(decoded), "(b f) c h w -> b f h w c", b=len(latents))
     return (video.float() / 2 + 0.5).clamp(0, 1)

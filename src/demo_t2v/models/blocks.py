@@ -17,6 +17,8 @@ from torch import Tensor, nn
 
 from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips, repeat_batch
 from demo_t2v.models.device_layers import FrameConv, use_spatial_convs
+from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve_before_bias
+from demo_t2v.models.resnet import use_fused_layers
 from demo_t2v.models.upsampling import Upsample
 
 
@@ -101,6 +103,7 @@ class Block(nn.Module):
         )
         for resnet in self.resnets:
             use_spatial_convs(resnet)
+            use_fused_layers(resnet)
         self.temporal = sizes.temporal
         self.motion = sizes.motion
         if sizes.temporal:
@@ -243,14 +246,19 @@ class TemporalConv(nn.Module):
     @staticmethod
     def _make_conv_block(channels: int, groups: int, *dropout: nn.Module) -> nn.Sequential:
         convolution = FrameConv(channels, channels, (3, 1, 1), padding=(1, 0, 0))
-        return nn.Sequential(nn.GroupNorm(groups, channels), nn.SiLU(), *dropout, convolution)
+        # The norm applies SiLU. The identity in its place matches the diffusers keys.
+        return nn.Sequential(GroupNorm(groups, channels), nn.Identity(), *dropout, convolution)
 
     def forward(self, x: Tensor, num_frames: int) -> Tensor:
         """Apply the layer to x (B*F, C, H, W), preserving its shape."""
         height = x.shape[2]
-        h = frames_to_clips(x, num_frames)
-        h = self.conv4(self.conv3(self.conv2(self.conv1(h))))
-        return x + rearrange(h, "b c f (h w) -> (b f) c h w", h=height)  # type: ignore[no-any-return]
+        h, bias = frames_to_clips(x, num_frames), None
+        for norm, *layers, conv in (self.conv1, self.conv2, self.conv3, self.conv4):
+            h = norm(h, bias, silu=True)
+            for layer in layers:
+                h = layer(h)
+            h, bias = convolve_before_bias(conv, h)
+        return add_with_bias(x, rearrange(h, "b c f (h w) -> (b f) c h w", h=height), bias)
 
 
 def get_timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:

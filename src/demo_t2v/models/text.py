@@ -68,7 +68,7 @@ class TextEmbeddings:
             return self
         assert self.motion is not None
         last = self.motion.shape[1] - 1
-        frames = [min(frame, last) for frame in range(window.start, window.stop)]
+        frames = torch.arange(window.start, window.stop, device=self.motion.device).clamp(max=last)
         return TextEmbeddings(self.content, self.motion[:, frames], self.eot_index[:, frames])
 
     def repeat(self, count: int) -> TextEmbeddings:

@@ -1,0 +1,110 @@
+"""Turn on the Triton kernels for a forward pass, if the model, the GPU and a self-test allow it.
+
+The choice never depends on a timing, so a seed gives the same video every time.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from demo_t2v.models import ops
+from demo_t2v.models.kernel_dispatch import Kernels
+
+_WIDTH_MULTIPLE: Final = 64
+"""The kernels' tile width. Narrower models, like the built-in ones, would not repay the start-up."""
+_TOLERANCE: Final = 2.0
+"""The relative error that the self-test accepts, in units of the dtype's epsilon."""
+
+_tested: Final[dict[tuple[torch.device, torch.dtype], Kernels]] = {}
+_lock: Final = threading.Lock()
+
+
+def find_kernels(model: Any, device: torch.device, dtype: torch.dtype) -> Kernels | None:
+    """Return the kernels with which a UNet or a VAE would run now, or None for PyTorch's."""
+    if torch.compiler.is_compiling() or not getattr(model, "fused_kernels", False):
+        return None
+    if not is_supported(device, dtype) or torch.is_grad_enabled():
+        return None
+    if torch.is_autocast_enabled(device.type) or _is_compiled(model):
+        return None
+    if any(width % _WIDTH_MULTIPLE for width in model.config.block_out_channels):
+        return None
+    with _lock:
+        if (device, dtype) not in _tested:
+            _tested[device, dtype] = run_self_test(Kernels(device, dtype))
+    kernels = _tested[device, dtype]
+    return None if kernels.has_failed else kernels
+
+
+def is_supported(device: torch.device, dtype: torch.dtype) -> bool:
+    """Return True for half precision on an NVIDIA GPU from Ampere on."""
+    if device.type != "cuda" or torch.version.hip or dtype not in (torch.float16, torch.bfloat16):
+        return False
+    return torch.cuda.get_device_capability(device)[0] >= 8
+
+
+@contextmanager
+def use_kernels(model: Any, x: Tensor) -> Iterator[Tensor]:
+    """Activate the kernels for `model` if possible, and yield x (N, C, H, W) in their layout.
+
+    All layers preserve the channels-last format, which turns their reshapes into views. Without the
+    kernels, a GPU's group norm would make a contiguous copy, so x stays as it is.
+    """
+    kernels = find_kernels(model, x.device, x.dtype)
+    if kernels is None:
+        yield x
+    else:
+        with kernels.activate():
+            yield x.contiguous(memory_format=torch.channels_last)
+
+
+def run_self_test(kernels: Kernels) -> Kernels:
+    """Compare each kernel with its reference in float32, and give up the kernels if one differs."""
+    tolerance = _TOLERANCE * torch.finfo(kernels.dtype).eps
+    for operation, arguments in make_examples(kernels.device, kernels.dtype):
+        with kernels.activate():
+            actual = kernels.run(operation.__name__, *arguments)
+        if kernels.has_failed:
+            break
+        # The CPU's result does not depend on TF32 or on the GPU's libraries.
+        expected = operation(*(x.cpu().float() if isinstance(x, Tensor) else x for x in arguments))
+        expected = _join(expected)
+        if not (_join(actual) - expected).norm() <= tolerance * expected.norm():
+            kernels.give_up(f"{operation.__name__} gave a wrong result")
+    return kernels
+
+
+def _is_compiled(model: nn.Module) -> bool:
+    is_wrapped = hasattr(model, "_orig_mod") or model._compiled_call_impl is not None
+    return is_wrapped or getattr(model, "has_compiled_blocks", False)
+
+
+def make_examples(
+    device: torch.device, dtype: torch.dtype
+) -> list[tuple[Callable[..., Any], tuple[Any, ...]]]:
+    """Return each operation with arguments that compile the variants of the official model."""
+    generator = torch.Generator().manual_seed(0)  # the caller's random state must not change
+
+    def draw(*shape: int) -> Tensor:
+        values = torch.randn(shape, generator=generator, device="cpu")
+        return values.to(device, dtype)
+
+    frames, tokens, text = draw(2, 320, 7, 11), draw(2, 9, 320), (2, 2, 77, 64)
+    return [
+        (ops.group_norm, (frames, 32, draw(320), draw(320), 1e-5, draw(2, 320), True)),
+        (ops.add_layer_norm, (tokens, draw(2, 9, 320), draw(320), draw(320), 1e-5)),
+        (ops.geglu, (tokens,)),
+        (ops.add_with_bias, (frames, draw(2, 320, 7, 11), draw(320))),
+        (ops.short_attention, (draw(2, 2, 70, 64), draw(*text), draw(*text))),
+        (ops.short_attention, tuple(draw(3, 2, 2, 16, 64))),
+    ]
+
+
+def _join(result: Tensor | tuple[Tensor, ...]) -> Tensor:
+    return (torch.stack(result) if isinstance(result, tuple) else result).cpu().float()

@@ -1,0 +1,106 @@
+"""Decide whether an operation of `models.ops` runs as a Triton kernel or in PyTorch."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final, ParamSpec, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from demo_t2v.core.errors import is_out_of_memory, summarize_error
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_PLAIN_TYPES: Final = (Tensor, nn.Parameter)
+_log = logging.getLogger(__name__)
+
+
+@dataclass
+class Kernels:
+    """The kernels for one device and dtype."""
+
+    device: torch.device
+    dtype: torch.dtype
+    has_failed: bool = False
+
+    @contextmanager
+    def activate(self) -> Iterator[None]:
+        """Use the kernels in this thread, inside the block."""
+        token = _active.set(self)
+        try:
+            # Triton launches on the current device. A negative index changes nothing.
+            with torch.cuda.device(self.device if self.device.type == "cuda" else -1):
+                yield
+        finally:
+            _active.reset(token)
+
+    def can_read(self, tensor: Tensor) -> bool:
+        """Return False for a tensor that is offloaded, sharded, quantized or of another dtype."""
+        return (
+            type(tensor) in _PLAIN_TYPES
+            and tensor.dtype == self.dtype
+            and tensor.device == self.device
+            and tensor.numel() > 0
+        )
+
+    def run(self, name: str, *args: Any) -> Any:
+        """Return the result of a kernel, or None if it cannot run."""
+        if not all(self.can_read(arg) for arg in args if isinstance(arg, Tensor)):
+            return None
+        try:
+            return getattr(import_module("demo_t2v.kernels"), name)(*args)
+        except Exception as error:  # Triton, its compilers and its cache raise many kinds
+            if is_out_of_memory(error):
+                raise
+            self.give_up(summarize_error(error))
+            return None
+
+    def give_up(self, reason: str) -> None:
+        """Use PyTorch for the rest of the process, and say why."""
+        if not self.has_failed:
+            self.has_failed = True
+            _log.warning(
+                "Continuing with PyTorch's slower kernels, because the fused kernels cannot run "
+                "on %s (%s). They need Triton, a C compiler and a writable TRITON_CACHE_DIR.",
+                self.device,
+                reason.removesuffix("."),
+            )
+
+
+_active: Final[ContextVar[Kernels | None]] = ContextVar("kernels", default=None)
+
+
+def get_active_kernels() -> Kernels | None:
+    """Return the kernels that this thread uses now, if any."""
+    if torch.compiler.is_compiling():
+        return None
+    kernels = _active.get()
+    return None if kernels is None or kernels.has_failed or torch.is_grad_enabled() else kernels
+
+
+def has_kernel(reference: Callable[P, R]) -> Callable[P, R]:
+    """Replace an operation by the function of the same name in `demo_t2v.kernels`, if active.
+
+    The operation's parameters must be positional-only.
+    """
+
+    @wraps(reference)
+    def operation(*args: P.args, **kwargs: P.kwargs) -> R:
+        kernels = get_active_kernels()
+        result: R | None = None if kernels is None else kernels.run(reference.__name__, *args)
+        return reference(*args, **kwargs) if result is None else result
+
+    return operation
+
+
+def has_hooks(module: nn.Module) -> bool:
+    """Return True if calling `module` runs more than its class's `forward`, as with offloading."""
+    return bool(module._forward_hooks or module._forward_pre_hooks) or "forward" in vars(module)

@@ -1,0 +1,51 @@
+"""The ResNet block of the UNet and the VAE, on the operations of `models.ops`."""
+
+from __future__ import annotations
+
+from diffusers.models.resnet import ResnetBlock2D
+from torch import Tensor, nn
+
+from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve_before_bias
+
+
+class ResnetBlock(ResnetBlock2D):  # type: ignore[misc]
+    """diffusers' block with the same weights and results, for the options that DEMO uses."""
+
+    def forward(self, x: Tensor, temb: Tensor | None) -> Tensor:
+        """Apply the block to x (N, C, H, W). `temb` (N, T) is the embedding after SiLU."""
+        h, offset = convolve_before_bias(self.conv1, self.norm1(x, silu=True))
+        if self.time_emb_proj is not None:
+            shift = self.time_emb_proj(temb)
+            offset = shift if offset is None else shift + offset
+        h = self.dropout(self.norm2(h, offset, silu=True))
+        h, bias = convolve_before_bias(self.conv2, h)
+        if self.conv_shortcut is not None:
+            # DDP warns about a gradient whose strides differ from those of its weight.
+            x = self.conv_shortcut(x.contiguous() if self.training else x)
+        return add_with_bias(x, h, bias)
+
+
+def use_fused_layers(model: nn.Module) -> None:
+    """Switch a diffusers model to `GroupNorm` and `ResnetBlock`, keeping its weights.
+
+    A layer stays unchanged if a hook, such as for offloading, has wrapped its `forward` method. The
+    hook would keep calling the method of the former class.
+    """
+    modules = [module for module in model.modules() if "forward" not in vars(module)]
+    for module in modules:
+        if type(module) is nn.GroupNorm and module.affine:
+            module.__class__ = GroupNorm
+    for module in modules:
+        if type(module) is ResnetBlock2D and _has_plain_options(module):
+            module.__class__ = ResnetBlock
+
+
+def _has_plain_options(block: ResnetBlock2D) -> bool:
+    return (
+        type(block.norm1) is type(block.norm2) is GroupNorm
+        and isinstance(block.nonlinearity, nn.SiLU)
+        and (block.time_emb_proj is None or block.skip_time_act)
+        and block.time_embedding_norm == "default"
+        and block.output_scale_factor == 1
+        and not (block.up or block.down)
+    )
