@@ -17,7 +17,9 @@ from demo_t2v.models import ops
 from demo_t2v.models.kernel_dispatch import Kernels
 
 _WIDTH_MULTIPLE: Final = 64
-"""The kernels' tile width. Narrower models, like the built-in ones, would not repay the start-up."""
+"""The kernels' tile width. Other models, like the built-in ones, are too small to repay Triton's
+start-up.
+"""
 _TOLERANCE: Final = 2.0
 """The relative error that the self-test accepts, in units of the dtype's epsilon."""
 
