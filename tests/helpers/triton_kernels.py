@@ -1,7 +1,7 @@
 """Checks of the Triton kernels, for a real GPU or for Triton's interpreter in a subprocess.
 
 python -m helpers.triton_kernels interpret      # with TRITON_INTERPRET=1
-python -m helpers.triton_kernels compile 80     # for a compute capability, without a GPU
+python -m helpers.triton_kernels compile 80 90  # for these compute capabilities, without a GPU
 """
 
 import copy
@@ -130,7 +130,29 @@ def interpret():
     unet_errors = {"pytorch": relative_error(predict(unet), expected)}
     with kernels.activate():
         unet_errors["kernels"] = relative_error(predict(unet), expected)
-    return {"cases": errors, "self_test": passed, "unet": unet_errors, "counts": kernels.counts}
+    found = {"cases": errors, "self_test": passed, "unet": unet_errors, "counts": kernels.counts}
+    return found | {"unsupported": run_unsupported_shapes(CountingKernels(device, dtype))}
+
+
+def run_unsupported_shapes(kernels):
+    """Return the names of the kernels that launched although their shapes do not fit."""
+
+    def ones(*shape):
+        return torch.ones(shape, dtype=kernels.dtype)
+
+    x, weight = ones(2, 256, 1, 1), ones(256)
+    kernels.run("group_norm", x, 1, weight, weight, 1e-5, None, False)
+    kernels.run("group_norm", x, 4, weight[:8], weight[:8], 1e-5, None, False)
+    kernels.run("group_norm", x, 4, weight, weight, 1e-5, ones(1, 256), False)
+    kernels.run("add_layer_norm", ones(1, 4096), None, ones(4096), ones(4096), 1e-5)
+    kernels.run("add_layer_norm", ones(2, 256), ones(1, 256), weight, weight, 1e-5)
+    kernels.run("add_with_bias", x, x[:1], weight)
+    kernels.run("geglu", ones(2, 7))
+    kernels.run("short_attention", *ones(3, 1, 1, 4, 24))
+    kernels.run("short_attention", *ones(3, 1, 1, 129, 64))
+    kernels.run("short_attention", ones(2, 1, 4, 64), *ones(2, 1, 1, 4, 64))
+    assert not kernels.has_failed
+    return list(+kernels.counts)
 
 
 def compile_for(capability):
@@ -142,7 +164,7 @@ def compile_for(capability):
 
     driver.set_active(
         SimpleNamespace(
-            get_current_device=lambda: 0,
+            get_current_device=lambda: capability,  # Triton keeps a cache per device
             get_current_stream=lambda _: 0,
             get_current_target=lambda: GPUTarget("cuda", capability, 32),
         )
@@ -157,8 +179,12 @@ def compile_for(capability):
     for dtype in (torch.float16, torch.bfloat16):
         for operation, arguments in fused_kernels.make_examples(torch.device("cpu"), dtype):
             getattr(kernels, operation.__name__)(*arguments)
+    jit.JITFunction.run = run
     return shared
 
 
 if __name__ == "__main__":
-    print(json.dumps(interpret() if sys.argv[1] == "interpret" else compile_for(int(sys.argv[2]))))
+    if sys.argv[1] == "interpret":
+        print(json.dumps(interpret()))
+    else:
+        print(json.dumps({name: compile_for(int(name)) for name in sys.argv[2:]}))

@@ -177,7 +177,7 @@ def test_each_frame_attends_only_to_its_embeddings() -> None:
     block = TransformerBlock(16, 2, 8, 24)
     x, states = torch.randn(2 * 3, 4, 16), torch.randn(2, 4, 5, 24)  # 2 samples, 3 positions
     ends = torch.tensor([[0, 1, 2, 3], [4, 3, 2, 1]])
-    query = block.norm2(x)
+    query = block.norm2(x)[1]
     attended, token_map = block._cross_attention(query, states, ends)
     for sample, frame in ((0, 0), (0, 3), (1, 2)):
         frame_states = states[sample, frame][None]
