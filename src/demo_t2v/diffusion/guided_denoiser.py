@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
-from typing import Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor
@@ -107,8 +107,9 @@ class GuidedDenoiser:
         embeddings = [states.content] if states.motion is None else [states.content, states.motion]
         sample = torch.cat([latents] * len(conditions)).to(self.dtype)
         inputs = sample, timestep, *(tensor.to(self.dtype) for tensor in embeddings)
+        unet: Any = self.unet  # mypy cannot see that a diffusers model is callable
         forward: Callable[..., DemoUNetOutput] = partial(
-            self.unet,
+            unet,
             motion_strength=motion_strength,
             eot_index=None if attention is None else states.eot_index,
             cache=self.cache and self.cache.get_next_pass_cache((conditions, motion_strength)),

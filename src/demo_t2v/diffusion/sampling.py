@@ -59,7 +59,7 @@ def _wait_for_previous_step(previous: torch.Event | None, latents: Tensor) -> to
     On accelerators other than CUDA, wait for the current step instead.
     """
     if latents.is_cuda:
-        current = torch.cuda.current_stream(latents.device).record_event()
+        current: torch.Event = torch.cuda.current_stream(latents.device).record_event()
         if previous is not None:
             previous.synchronize()
         return current

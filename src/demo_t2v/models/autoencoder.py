@@ -50,7 +50,8 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
     """
     pixels = to_pixels(frames).to(vae.dtype)
     with use_kernels(vae, pixels) as pixels:
-        parts = [vae.encode(part).latent_dist.mean for part in pixels.split(chunk or len(pixels))]
+        chunks = torch.split(pixels, chunk or len(pixels))
+        parts = [vae.encode(part).latent_dist.mean for part in chunks]
     means: Tensor = torch.cat(parts).float() * vae.config.scaling_factor
     return means
 
@@ -93,6 +94,6 @@ def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) 
     if flat.device.type == "cpu":  # CPU convolutions are fastest in channels-last format
         flat = flat.contiguous(memory_format=torch.channels_last)
     with use_kernels(vae, flat.to(vae.dtype)) as flat:
-        decoded = [vae.decode(part).sample for part in flat.split(chunk or len(flat))]
+        decoded = [vae.decode(part).sample for part in torch.split(flat, chunk or len(flat))]
     video = rearrange(torch.cat(decoded), "(b f) c h w -> b f h w c", b=len(latents))
     return (video.float() / 2 + 0.5).clamp(0, 1)
