@@ -119,6 +119,19 @@ def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.Monke
         load_runner(resolve(str(tiny_folder)), config, MemoryPlan(1, offload="model"))
 
 
+def test_loras_are_loaded_before_compiling(
+    tiny_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order: list[str] = []
+    monkeypatch.setattr("demo_t2v.core.compiler.check_compiler", lambda _: None)
+    monkeypatch.setattr("demo_t2v.core.compiler.compile_blocks", lambda _: order.append("compile"))
+    monkeypatch.setattr(
+        "demo_t2v.inference.model_loading.load_demo_loras", lambda *_: order.append("LoRAs")
+    )
+    load_runner(resolve(str(tiny_folder)), InferenceConfig(compile=True))
+    assert order == ["LoRAs", "compile"]
+
+
 @pytest.mark.slow
 @pytest.mark.extended
 def test_cli_output_matches_with_and_without_compile(tmp_path: Path) -> None:

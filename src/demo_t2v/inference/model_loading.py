@@ -8,13 +8,13 @@ from typing import Any
 
 from demo_t2v.backbones.activations import DENOISING_COMPONENTS, TEXT_COMPONENTS
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.execution import check_features, get_features, is_available
 from demo_t2v.config.inference import Offload
 from demo_t2v.core.allocator import stop_keeping_freed_memory
 from demo_t2v.core.devices import (
     free_memory,
     resolve_device,
 )
-from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.progress import report_phase
 from demo_t2v.inference.jobs import (
@@ -65,7 +65,8 @@ def plan_and_load(
     config, plan = plan_jobs(model, requested, jobs or (), notify, keep_text, will_reuse)
     limit = config.batch_size if config.batch_size < requested.batch_size else None
     key = ""
-    if loaded is not None and not plan.drop_text and config.deepspeed_config is None:
+    can_reuse = not plan.drop_text and is_available("model_reuse", get_features(config))
+    if loaded is not None and can_reuse:
         key = identify_loaded_model(model, config, plan)
     loaded = {} if loaded is None else loaded
     loras = identify_loras(config) if key else []
@@ -140,7 +141,7 @@ def load_runner(
         A runner that is ready to generate.
 
     Raises:
-        UserError: If the model cannot be loaded, or compilation is combined with offloading.
+        UserError: If the model cannot be loaded, or the options conflict with each other or the plan.
     """
     plan = (plan or MemoryPlan(config.decode_chunk_size)).with_options(
         config.vae_tiling, config.fp8
@@ -152,11 +153,10 @@ def load_runner(
         from demo_t2v.core.compiler import check_compiler
 
         check_compiler(resolve_device(config.device, config.dtype)[0])
-        if plan.offload != "none":
-            raise ConfigError(
-                "--compile cannot be used with CPU offloading. Increase --max-memory or remove "
-                "--offload."
-            )
+    features = get_features(config)
+    if plan.offload != "none":
+        features.add("offloading")
+    check_features(features)
     # Add the custom weights, unless `resolve_for_config` has already added them.
     if not model.loras and not model.single_files:
         model = model.with_custom_weights(config)
@@ -173,6 +173,8 @@ def load_runner(
         get_calls(pipeline).configure_pipeline(complete)
         if model.is_demo:
             load_demo_loras(pipeline, config.loras)
+        if config.compile:  # after the LoRAs, which add layers
+            get_calls(pipeline).compile_denoisers()
         get_calls(pipeline).check_motion_prompt_lengths(jobs, complete)
         return pipeline
 

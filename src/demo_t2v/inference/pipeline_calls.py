@@ -56,8 +56,10 @@ class DemoCalls:
         if self.pipeline.content_encoder is not None:
             for source in config.motion_word or ():
                 self.pipeline.load_motion_token(source)
-        if config.compile:
-            _compile([self.pipeline.unet])
+
+    def compile_denoisers(self) -> None:
+        """Compile the UNet, if it is loaded."""
+        _compile([self.pipeline.unet])
 
     def configure_scheduler_and_cache(self, config: InferenceConfig) -> None:
         """Apply the scheduler and cache options. If no scheduler is set, keep the current one."""
@@ -116,8 +118,10 @@ class BackboneCalls:
     def configure_pipeline(self, config: ResolvedConfig) -> None:
         """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
         self.configure_scheduler_and_cache(config)
-        if config.compile:
-            _compile(self.pipeline.transformers.values())
+
+    def compile_denoisers(self) -> None:
+        """Compile the transformers."""
+        _compile(self.pipeline.transformers.values())
 
     def configure_scheduler_and_cache(self, config: InferenceConfig) -> None:
         """Apply the scheduler option, if it is set. These models do not support caching."""

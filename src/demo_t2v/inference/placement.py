@@ -12,6 +12,7 @@ from typing import Self, TypeVar
 from demo_t2v.backbones.activations import ComponentInfos
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.execution import get_features, is_available
 from demo_t2v.config.inference import Offload, ResolvedConfig, select_options
 from demo_t2v.core.allocator import keep_freed_memory, stop_keeping_freed_memory
 from demo_t2v.core.devices import free_memory, resolve_device
@@ -135,12 +136,13 @@ def plan_jobs(
 
 def _can_keep_text(model: ModelInfo, config: ResolvedConfig, videos: int) -> bool:
     """Return True if a plan that keeps the text encoders fits the memory limit."""
-    smallest = videos if config.compile else 1  # compilation rules out splitting and offloading
+    features = get_features(config)
+    smallest = 1 if is_available("automatic_plan", features) else videos
     try:
         plan, _ = memory.select_plan(model, config, smallest, keep_text=True)
     except ModelError:
         return False
-    return plan.offload == "none" or not config.compile
+    return plan.offload == "none" or is_available("offloading", features)
 
 
 def _embeddings_exceed_encoder(
@@ -160,7 +162,10 @@ def identify_loaded_model(model: ModelInfo, config: InferenceConfig, plan: Memor
     keys = select_options(lambda option: option.load_time)
     options = config.model_dump(mode="json", include=set(keys))
     options |= {"offload": plan.offload, "vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
-    if config.compile or plan.fp8 or any(f.quantized_bytes for f in model.single_files.values()):
+    features = get_features(config)
+    if plan.fp8 or any(file.quantized_bytes for file in model.single_files.values()):
+        features.add("quantization")
+    if not is_available("lora_swap", features):
         options["loras"] = identify_loras(config)
     files = [model.components_folder / SPEED_FILE]
     files += [file.path for file in model.single_files.values()]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.execution import check_features, get_features
 from demo_t2v.config.inference import ResolvedConfig, get_flag
 from demo_t2v.core.atomic_io import BACKUP_FOLDER
 from demo_t2v.core.devices import resolve_device
@@ -430,11 +431,8 @@ def _identify_job(fields: Mapping[str, Any]) -> tuple[Any, ...]:
 
 
 def check_device(config: InferenceConfig) -> None:
-    """Raise UserError if the device is unavailable or cannot run `compile` or DeepSpeed."""
-    if config.compile and config.deepspeed_config:
-        raise ConfigError(
-            "--compile cannot be combined with --deepspeed-config. Remove one of them."
-        )
+    """Raise UserError if the options conflict, or the device is unavailable or cannot run them."""
+    check_features(get_features(config))
     if config.deepspeed_config and not SUPPORTS_DEEPSPEED:
         raise ConfigError(
             "DeepSpeed is not supported on Windows. Pass `deepspeed_config=null`, and use "

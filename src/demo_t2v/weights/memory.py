@@ -27,6 +27,7 @@ from demo_t2v.backbones.activations import (
 )
 from demo_t2v.backbones.specs import get_spec_for_components
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.execution import check_features, get_features, is_available
 from demo_t2v.config.inference import (
     CHOSEN_BY_PLANNER,
     TEXT_ENCODER,
@@ -272,17 +273,13 @@ def select_plan(
 
     Raises:
         ModelError: If no plan fits.
-        ConfigError: If both `max_memory` and `offload` are set.
+        ConfigError: If `max_memory` is set and the options conflict, as it does with `offload`.
     """
     requested = {key: getattr(config, key) for key in _LOSSY_OPTIONS}
     if config.max_memory is None:
         plan = MemoryPlan(config.decode_chunk_size, offload=config.offload)
         return plan.with_options(**requested), ""
-    if config.offload != "none":
-        raise ConfigError(
-            "`max_memory` cannot be combined with `offload` because it selects the offloading "
-            "strategy automatically. Remove one of the two options."
-        )
+    check_features(get_features(config))
     device, dtype = model.resolve_device(config.device, config.dtype)
     networks = collect_component_infos(model, config)
     request = build_batch_spec(model, config, videos)
@@ -405,7 +402,7 @@ def limit_batch_size(
 
 
 def _can_choose_offload(config: InferenceConfig) -> bool:
-    return config.offload == "none" and not config.compile and config.deepspeed_config is None
+    return is_available("automatic_plan", get_features(config))
 
 
 def list_leaner_offloads(

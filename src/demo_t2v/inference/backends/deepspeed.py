@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.execution import check_features, get_features
 from demo_t2v.config.loader import read_deepspeed_json
 from demo_t2v.core.compiler import warn_about_build_locks, warn_about_deepspeed_builds
 from demo_t2v.core.devices import get_process_device, resolve_device
@@ -52,10 +53,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
 def read_deepspeed_config(file: Path, config: InferenceConfig) -> dict[str, Any]:
     """Read a DeepSpeed config and fill in defaults. Raises ConfigError for unsupported settings."""
     settings = read_deepspeed_json(file, stages=(0, 3))
-    if config.lora or config.offload != "none" or config.max_memory is not None:
-        raise ConfigError(
-            "`deepspeed_config` cannot be combined with `lora`, `offload` or `max_memory`."
-        )
+    check_features(get_features(config) | {"deepspeed"})
     for key in ("optimizer", "scheduler"):
         if key in settings:
             raise ConfigError(
