@@ -31,6 +31,7 @@ from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.core.path_checks import describe_os_error, make_folder
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
@@ -91,7 +92,8 @@ class VideoFeatureExtractor(ABC):
     def extract(self, frames: ClipFrames) -> Features:
         """Compute features (N, D) from uint8 RGB frames (F, H, W, 3).
 
-        Raises EvaluationError if the model does not support the input.
+        Run the model inside `disable_tf32`, so that the features do not depend on the GPU. Raises
+        EvaluationError if the model does not support the input.
         """
 
     @property
@@ -250,6 +252,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         return features
 
     @torch.no_grad()
+    @disable_tf32()
     def _embed_in_batches(self, frames: ClipFrames) -> Tensor:
         embeddings = []
         for batch in iter_batches(frames, BATCH):

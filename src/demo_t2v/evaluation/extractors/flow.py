@@ -17,6 +17,7 @@ from torch.nn import functional as F
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_hashes import hash_path
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
@@ -133,6 +134,7 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         return FlowStatistics(*self.features(clip).astype(np.float64))
 
     @torch.no_grad()
+    @disable_tf32()
     def extract(self, frames: ClipFrames) -> Features:
         """Compute the `FlowStatistics` fields (4, F - 1) from frames (F, H, W, 3)."""
         rows = []  # plain numbers, because small tensors would fragment the heap of a long video

@@ -10,6 +10,7 @@ from PIL import Image
 from torch import Tensor
 from torch.nn import functional as F
 
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.evaluation.extractors import PAPER_CLIP
 from demo_t2v.evaluation.extractors.base import Features, ImageFeatureExtractor
 from demo_t2v.evaluation.frame_stream import ClipFrames
@@ -36,6 +37,7 @@ class ClipEmbedder(ImageFeatureExtractor):
         return embeddings
 
     @torch.no_grad()
+    @disable_tf32()
     def embed_prompt(self, prompt: str) -> Tensor:
         """Return the unit-norm embedding (D,) of a prompt, truncated to the context length."""
         # SigLIP pools the last token position, so prompts must be padded to the length used in

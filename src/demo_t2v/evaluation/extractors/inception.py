@@ -15,6 +15,7 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.file_hashes import hash_path
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.core.weight_files import check_legacy_format
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
@@ -83,7 +84,7 @@ class InceptionV3(VideoFeatureExtractor):
     def extract(self, frames: ClipFrames) -> Features:
         """Compute features (F, 2048) from frames (F, H, W, 3)."""
         images = (torch.from_numpy(part).movedim(-1, 1) for part in iter_batches(frames, BATCH))
-        with torch.no_grad():
+        with torch.no_grad(), disable_tf32():
             batches = [self._network(batch.to(self._device))[0].cpu() for batch in images]
         features: Features = torch.cat(batches).numpy()
         return features

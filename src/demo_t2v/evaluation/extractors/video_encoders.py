@@ -18,6 +18,7 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError, MissingTensorsError, ModelError
 from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 from demo_t2v.evaluation.frame_stream import ClipFrames
@@ -94,7 +95,7 @@ class I3D(VideoFeatureExtractor):
         video = torch.from_numpy(np.stack([*frames])).to(self._device)
         batch = video.movedim(-1, 0)[None].contiguous().float()  # the layout in StyleGAN-V
         try:
-            with torch.no_grad():
+            with torch.no_grad(), disable_tf32():
                 output = self._network(batch, rescale=True, resize=True, return_features=True)
             features: Features = output.reshape(1, -1).cpu().numpy()
         except (RuntimeError, AttributeError, torch.jit.Error) as error:
@@ -165,7 +166,7 @@ class VideoMAE(VideoFeatureExtractor):
         size = (self._size, self._size)
         pixels = F.interpolate(pixels.float() / 255, size, mode="bilinear", align_corners=False)
         mean, std = (pixels.new_tensor(v)[:, None, None] for v in self._normalization.values())
-        with torch.no_grad():
+        with torch.no_grad(), disable_tf32():
             output = self._network(((pixels - mean) / std)[None])
         pooled = output.logits if "logits" in output else output.last_hidden_state.mean(dim=1)
         features: Features = pooled.cpu().numpy()
