@@ -42,6 +42,10 @@ def test_decoding_is_retried_frame_by_frame(seen: dict[str, Any]) -> None:
     assert seen["decoded_sizes"].count(1) == 4
 
 
+def test_decoding_is_retried_with_offloading(seen: dict[str, Any]) -> None:
+    assert seen["decoding"] == {"retries": ["model"], "same_frames": True}
+
+
 def test_unused_models_leave_the_gpu_during_training(seen: dict[str, Any]) -> None:
     assert seen["idle_in_training"] == [[]] * 3
     assert seen["idle_in_distillation"] == [[]] * 4

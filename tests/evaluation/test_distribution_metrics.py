@@ -35,6 +35,7 @@ from demo_t2v.evaluation.metrics.distribution import FID, FVD, KID
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from helpers.in_process import run
+from helpers.precision import record_tf32, uses_tf32
 from helpers.reference_packages import needs_references, run_with_references
 from helpers.tiny_i3d import write_tiny_i3d
 
@@ -346,6 +347,18 @@ def test_i3d_receives_non_square_frames_upright(i3d_file, monkeypatch):
     assert model.call_args.kwargs == {"rescale": True, "resize": True, "return_features": True}
 
 
+def test_i3d_and_inception_run_without_tf32(i3d_file, tmp_path, monkeypatch):
+    def network(*_, **__):
+        return torch.full((1, 1, 1), float(uses_tf32()))
+
+    loaded = Mock(eval=lambda: network, to=lambda _: network)
+    monkeypatch.setattr("torch.jit._serialization.load", lambda *_, **__: loaded)
+    monkeypatch.setattr(inception, "_import_inception_class", lambda: Mock(return_value=loaded))
+    torch.save({}, tmp_path / "inception.pth")
+    for extractor in (I3D(i3d_file), InceptionV3(tmp_path / "inception.pth")):
+        assert extractor.features(clip("a")).tolist() == [[0]]
+
+
 def test_invalid_weight_files_raise(tmp_path):
     (tmp_path / "text.pt").write_text("no network")
     torch.save({"weight": torch.ones(1)}, tmp_path / "weights.pt")
@@ -384,7 +397,9 @@ def test_videomae_returns_the_classifier_input(tmp_path):
     network.save_pretrained(tmp_path / "classifier")
     frames = np.random.default_rng(0).integers(256, size=(4, 16, 32, 3), dtype=np.uint8)
     extractor = VideoMAE(tmp_path / "classifier")
-    features = extractor.extract(frames)
+    with record_tf32() as used_tf32:
+        features = extractor.extract(frames)
+    assert used_tf32 == {False}
     pixels = torch.from_numpy(frames).movedim(-1, 1)[None] / 255
     pixels = (pixels[..., ::2] + pixels[..., 1::2]) / 2  # bilinear resizing to half the width
     mean, std = torch.tensor([0.485, 0.456, 0.406]), torch.tensor([0.229, 0.224, 0.225])

@@ -54,6 +54,7 @@ from demo_t2v.losses.optical_flow import FlowEstimator
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.in_process import run
+from helpers.precision import record_tf32, uses_tf32
 from helpers.program import assert_one_line
 from helpers.systems import link_or_copy
 from helpers.tiny_clip import SIDE, write_tiny_clip
@@ -275,6 +276,20 @@ def test_clipsim_is_the_mean_cosine_of_frames_and_prompt(clip_folder, embedder):
     neighbors = F.cosine_similarity(output.image_embeds[1:], output.image_embeds[:-1])
     found = clip_consistency(clip(frames), embedder)
     assert found == pytest.approx(neighbors.mean().item(), 1e-5)
+
+
+def test_clip_and_flow_run_without_tf32(embedder):
+    def estimate_flow(first, second):
+        seen.add(uses_tf32())
+        return uniform_flow(1)(first, second)
+
+    video = clip(moving_texture(1))
+    with record_tf32() as seen:
+        embedder.features(video)
+        embedder.embed_prompt("a car")
+        FlowStatisticsExtractor("uniform", estimate_flow).features(video)
+    assert seen == {False}
+    assert uses_tf32()
 
 
 def write_tiny_siglip(folder: Path) -> Path:

@@ -139,6 +139,8 @@ def main(demo: str) -> dict[str, Any]:
     seen["wan"] = run_out_of_memory_twice(runner, runner.pipeline.transformer)
     runner = load(demo, 2)
     seen["demo"] = run_out_of_memory_twice(runner, runner.pipeline.unet)
+    runner = load(demo, 2, decode_chunk_size=1)
+    seen["decoding"] = run_out_of_memory_twice(runner, runner.pipeline.vae.decoder)
     with mock.patch.object(gpu, "allocate", side_effect=limit_allocations(gpu.allocate)):
         seen["loaded_with"] = load(wan).plan.offload
     seen["on_gpu"] = list_components_on_gpu()

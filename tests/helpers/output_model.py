@@ -218,7 +218,7 @@ class StubbedCli:
 
         stub(model.ModelInfo, "load", load_once)
         stub(DemoPipeline, "__call__", denoise)
-        stub(runner.Runner, "decode", lambda _, latents: latents)
+        stub(runner.Runner, "_decode_in_chunks", lambda _, latents, _size: latents)
         stub(
             model_loading,
             "load_demo_loras",

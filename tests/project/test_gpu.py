@@ -61,13 +61,13 @@ sys.path.insert(0, sys.argv.pop(1))
 import fake_gpu
 from demo_t2v.inference.runner import Runner
 
-def decode(runner, latents, *args, original=Runner.decode, saved=[], **options):
+def decode(runner, latents, *args, original=Runner._decode_in_chunks, saved=[], **options):
     assert runner.pipeline._execution_device.type == fake_gpu.KIND
     saved.append(latents.cpu())
     torch.save(torch.cat(saved), "latents.pt")
     return original(runner, latents, *args, **options)
 
-Runner.decode = decode
+Runner._decode_in_chunks = decode
 fake_gpu.main()
 """
 
@@ -91,7 +91,9 @@ def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str)
     result = run(place, *shared, "--out", "gpu", command=command)
     assert result.returncode == 0, result.stderr
     on_cpu = ("--out", "cpu", "--device", "cpu", "--offload", "none")
-    with patch.object(Runner, "decode", autospec=True, side_effect=Runner.decode) as decode:
+    with patch.object(
+        Runner, "_decode_in_chunks", autospec=True, side_effect=Runner._decode_in_chunks
+    ) as decode:
         assert in_process.run(place, *shared, *on_cpu).returncode == 0
     expected = torch.cat([call.args[1] for call in decode.call_args_list])
     error = torch.load(place / "latents.pt") - expected

@@ -101,10 +101,10 @@ def explain(
         frames = None if video is None else explanation.read_clip(video, config)
         runner = plan_and_load(model, config)
     if frames is None:
-        with progress_bar("steps", 2 * config.num_inference_steps) as bar:
+        with runner.activate(), progress_bar("steps", 2 * config.num_inference_steps) as bar:
             result = explanation.explain_prompt(runner, job, against, bar.advance)
     else:
-        with progress_bar("analyzing the video", None):
+        with runner.activate(), progress_bar("analyzing the video", None):
             result = explanation.explain_video(runner, frames, job, against)
     second = config.negative_prompt if against is None else against
     motion = "; ".join(config.motion or ()) or config.motion_prompt

@@ -15,6 +15,10 @@ _OUT_OF_MEMORY_MESSAGES: Final = (
     "not enough memory",
     "Invalid buffer size",  # one tensor exceeds the limit of mps
     "CUBLAS_STATUS_ALLOC_FAILED",
+    # cuDNN reports a full GPU in these ways (pytorch/pytorch#81620).
+    "CUDNN_STATUS_ALLOC_FAILED",
+    "CUDNN_STATUS_INTERNAL_ERROR",
+    "unable to find an engine",
 )
 
 

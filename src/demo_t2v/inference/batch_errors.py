@@ -19,8 +19,8 @@ class CancelledError(Exception):
 
 # These errors end the run, unless `can_retry_with_smaller_batch` returns True.
 _FATAL: Final = (OSError, CancelledError, torch.AcceleratorError)
-_KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
-"""CUDA's error message for a kernel launch with too many blocks."""
+_KERNEL_LAUNCH_ERRORS: Final = ("invalid configuration argument", "CUDA error: invalid argument")
+"""The messages for a kernel launch with too many blocks, which depend on the CUDA version."""
 
 
 def mark_as_decoding_error(error: Exception) -> None:
@@ -34,22 +34,29 @@ def failed_while_decoding(error: Exception) -> bool:
     return getattr(error, "is_decoding_error", False)
 
 
-def can_retry_with_smaller_batch(error: Exception) -> bool:
-    """Return True if the device is still usable after `error` and a smaller batch may succeed."""
-    if not is_out_of_memory(error) and _KERNEL_LAUNCH_ERROR not in str(error):
+def can_retry_with_smaller_batch(error: Exception, device: torch.device) -> bool:
+    """Return True if `device` is still usable after `error` and a smaller batch may succeed.
+
+    This synchronizes the device, so no other thread may be capturing a CUDA graph.
+    """
+    is_launch_error = any(words in str(error) for words in _KERNEL_LAUNCH_ERRORS)
+    if not (is_out_of_memory(error) or is_launch_error):
         return False
     try:  # some errors leave the device unusable
-        if torch.accelerator.is_available():
-            torch.accelerator.synchronize()
+        if device.type != "cpu":
+            torch.accelerator.synchronize(device)
     except RuntimeError:
         return False
     return True
 
 
-def is_fatal(error: Exception) -> bool:
-    """Return True if `error` should end the run, because later batches would also fail."""
+def is_fatal(error: Exception, device: torch.device) -> bool:
+    """Return True if `error` should end the run, because later batches would also fail.
+
+    Like `can_retry_with_smaller_batch`, this may synchronize the device.
+    """
     return as_device_error(error) is not None or (
-        isinstance(error, _FATAL) and not can_retry_with_smaller_batch(error)
+        isinstance(error, _FATAL) and not can_retry_with_smaller_batch(error, device)
     )
 
 

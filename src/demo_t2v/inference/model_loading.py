@@ -72,9 +72,11 @@ def plan_and_load(
     loras = identify_loras(config) if key else []
     if cached := loaded.get(key):
         config = config.model_copy(update={"decode_chunk_size": plan.decode_chunk_size})
+        cached.placement.budget = requested.max_memory
         if cached.loras != loras:
             del loaded[key]  # a failure leaves the pipeline with only some of the LoRAs
-            _replace_loras(cached, model, config)
+            with cached.placement.activate():
+                _replace_loras(cached, model, config)
             cached.loras = loras
             loaded[key] = cached
         cached.pipeline.scheduler = cached.default_scheduler
@@ -92,7 +94,8 @@ def plan_and_load(
         loaded.clear()
         free_memory()  # reference cycles keep a dropped model alive
     offloads = [plan.offload, *list_leaner_offloads(model, config, plan)]
-    placement = Placement(offloads, resolve_device(config.device, config.dtype)[0])
+    device = resolve_device(config.device, config.dtype)[0]
+    placement = Placement(offloads, device, budget=requested.max_memory)
 
     def load(offload: Offload) -> Runner:
         own = plan if offload == plan.offload else replace(plan, offload=offload, drop_text=False)
@@ -101,8 +104,10 @@ def plan_and_load(
         runner.plan = own
         return runner
 
-    runner = placement.attempt(load)
+    with placement.activate(config.dtype):
+        runner = placement.attempt(load)
     runner.max_batch_size = limit
+    runner.placement.budget = placement.budget
     # Strategies that could not even load the model are not tried again.
     runner.placement.offloads = offloads[placement.level :]
     if key:
@@ -141,7 +146,7 @@ def load_runner(
         A runner that is ready to generate.
 
     Raises:
-        UserError: If the model cannot be loaded, or the options conflict with each other or the plan.
+        UserError: If the model cannot be loaded, or the options or the plan conflict.
     """
     plan = (plan or MemoryPlan(config.decode_chunk_size)).with_options(
         config.vae_tiling, config.fp8

@@ -102,11 +102,12 @@ class DemoCalls:
     def iter_output_frames(self, output: Tensor, chunk: int) -> Iterator[NDArray[np.float32]]:
         """Yield all frames (H, W, 3) in [0, 1], decoding `chunk` latent frames at a time."""
         frames = rearrange(output, "b c f h w -> 1 c (b f) h w")
-        try:
-            for latents in torch.split(frames, chunk, dim=2):
-                yield from self.pipeline.decode_latents(latents).flatten(0, 1).cpu().numpy()
-        finally:
-            self.pipeline.maybe_free_model_hooks()
+        for latents in torch.split(frames, chunk, dim=2):
+            yield from self.pipeline.decode_latents(latents).flatten(0, 1).cpu().numpy()
+
+    def offload_after_decoding(self) -> None:
+        """Move the VAE off the device, if the model is offloaded."""
+        self.pipeline.maybe_free_model_hooks()
 
 
 @dataclass(frozen=True)
@@ -178,6 +179,9 @@ class BackboneCalls:
         """Yield all frames (H, W, 3) in [0, 1], which the pipeline has already decoded."""
         for video in output:
             yield from video
+
+    def offload_after_decoding(self) -> None:
+        """Do nothing, because the pipeline has already offloaded its VAE."""
 
 
 def _compile(networks: Iterable[nn.Module | None]) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self, TypeVar
@@ -15,8 +16,9 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.execution import get_features, is_available
 from demo_t2v.config.inference import Offload, ResolvedConfig, select_options
 from demo_t2v.core.allocator import keep_freed_memory, stop_keeping_freed_memory
-from demo_t2v.core.devices import free_memory, resolve_device
+from demo_t2v.core.devices import free_memory, limit_allocator, resolve_device, select_device
 from demo_t2v.core.errors import ModelError, is_out_of_memory
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
 from demo_t2v.loaders.fingerprint import hash_file
@@ -43,6 +45,8 @@ class Placement:
     """The index of the current strategy."""
     cpu_components: ComponentInfos = field(default_factory=dict)
     """The sizes of the model's components, if it runs on the CPU."""
+    budget: int | None = None
+    """The `max_memory` that the user has set. A limit that the planner derived is not enforced."""
 
     @classmethod
     def for_model(cls, model: ModelInfo, config: InferenceConfig) -> Self:
@@ -55,6 +59,20 @@ class Placement:
     def next_offload(self) -> Offload | None:
         """The strategy to try next, if any is left."""
         return next(iter(self.offloads[self.level + 1 :]), None)
+
+    @contextmanager
+    def activate(self, dtype: str = "auto") -> Iterator[None]:
+        """Select the model's device in this thread, and enforce the budget inside the block.
+
+        `dtype` is the option as the user set it. With `float32`, TF32 is off.
+        """
+        with ExitStack() as stack:
+            stack.enter_context(select_device(self.device))
+            if self.budget is not None:
+                stack.enter_context(limit_allocator(self.device, self.budget - memory.CUDA_CONTEXT))
+            if dtype == "float32":
+                stack.enter_context(disable_tf32())
+            yield
 
     def attempt(self, place: Callable[[Offload], R]) -> R:
         """Call `place` with the current strategy, and with the next ones while memory runs out."""
@@ -89,7 +107,7 @@ class Placement:
 
     def _advance(self) -> None:
         _log.warning(
-            "Out of memory. Retrying with %s offload, which gives the same output.",
+            "Out of memory. Retrying with %s offload, which gives the same output up to rounding.",
             self.next_offload,
         )
         self.level += 1
@@ -100,7 +118,8 @@ class Placement:
             free_memory()
             move_to_device(pipeline, self.device, offload)
 
-        self.attempt(place)
+        with self.activate():
+            self.attempt(place)
 
 
 def plan_jobs(

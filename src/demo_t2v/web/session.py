@@ -233,6 +233,7 @@ class GenerationSession:
             try:
                 model = self.get_model(request.model)
                 with (
+                    model.placement.activate(model.config.dtype),
                     self._use_model(model),
                     _create_result_folder(self.folder) as folder,
                 ):

@@ -57,6 +57,11 @@ from demo_t2v.loaders.weight_variants import check_safetensors, list_variant_wei
 from demo_t2v.weights.memory_bounds import count_converted_bytes, count_min_activation_bytes
 from demo_t2v.weights.model import ModelInfo
 
+CUDA_CONTEXT: Final = 512 << 20
+"""The part of `RESERVE` that the GPU's driver allocates outside torch's allocator, in bytes.
+
+The value is an estimate and has not been measured.
+"""
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Memory needed in addition to weights and activations, in bytes, by device type.
 
@@ -148,8 +153,8 @@ def iter_plans(
 ) -> Iterator[MemoryPlan]:
     """Yield all plans that decode at most `decode_chunk_size` frames at once, best first.
 
-    Plans that leave the output unchanged come first, ordered from fastest to slowest. For
-    third-party backbones, they are followed by plans that use VAE tiling and fp8 weights.
+    Plans that change the output at most by rounding come first, ordered from fastest to slowest.
+    For third-party backbones, they are followed by plans that use VAE tiling and fp8 weights.
     Offloading plans are omitted for devices that share memory with the CPU.
 
     No plan switches to half precision to save memory, because half precision is much slower on CPUs
@@ -309,8 +314,8 @@ def limit_memory_to_device(
 ) -> ResolvedConfig:
     """Set `max_memory` to what the device can offer if the default plan would run out of memory.
 
-    The total memory decides whether lossy options are needed, so that other programs cannot change
-    the output. The free memory then chooses among the plans with those options.
+    The total memory decides whether lossy options are needed, so that other programs cannot turn
+    them on. The free memory then chooses among the plans with those options.
 
     The config is returned unchanged if it already sets `max_memory` or `offload`, if it uses
     DeepSpeed or compilation, or if no plan fits. If no plan fits one video on a GPU, a warning is

@@ -9,7 +9,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.execution import check_features, get_features
 from demo_t2v.config.loader import read_deepspeed_json
 from demo_t2v.core.compiler import warn_about_build_locks, warn_about_deepspeed_builds
-from demo_t2v.core.devices import get_process_device, resolve_device
+from demo_t2v.core.devices import get_process_device, resolve_device, set_process_device, use_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_local_rank, set_default_environment
@@ -21,10 +21,21 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     """Initialize DeepSpeed for the pipeline's denoiser and return whether it is sharded.
 
     A sharded denoiser must be called the same number of times in every process. Raises ConfigError
-    if DeepSpeed is not installed or its config is invalid.
+    if DeepSpeed is not installed, its config is invalid, or it would select another GPU.
     """
     assert config.deepspeed_config is not None
+    if int(config.device.partition(":")[2] or 0) > get_local_rank():
+        raise ConfigError(
+            "DeepSpeed selects the GPU by local rank. Remove the index from --device, and select "
+            "the GPU with CUDA_VISIBLE_DEVICES."
+        )
     settings = read_deepspeed_config(config.deepspeed_config, config)
+    with use_device(config.device):
+        set_process_device()
+        return _initialize(pipeline, settings)
+
+
+def _initialize(pipeline: DemoPipeline, settings: dict[str, Any]) -> bool:
     try:
         import deepspeed
     except ImportError:

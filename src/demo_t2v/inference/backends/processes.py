@@ -24,7 +24,6 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import RankError, UserError
 from demo_t2v.core.launch import connect_to_store, get_rank, get_world_size
 from demo_t2v.core.path_checks import exists_uncached
@@ -112,13 +111,9 @@ class Coordinator:
 
     @classmethod
     def join(cls) -> Self:
-        """Connect to the other processes started by the launcher.
-
-        With multiple GPUs, this also selects the GPU that matches the local rank.
-        """
+        """Connect to the other processes started by the launcher."""
         if get_world_size() == 1:
             return cls()
-        set_process_device()
         return cls(connect_to_store(), get_rank(), get_world_size())
 
     @cached_property
