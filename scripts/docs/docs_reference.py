@@ -168,7 +168,8 @@ def options_table(path: str) -> str:
         description = first_paragraph(text)
         default = "required" if field.is_required() else shown_default(entry)
         for option in (item for item in field.metadata if isinstance(item, Option)):
-            names += f", `--{option.flag or name.replace('_', '-')}`"
+            flag = option.flag or name.replace("_", "-")
+            names += f", `--{flag} / --no-{flag}`" if field.default is True else f", `--{flag}`"
             description = option.help
             if option.default and field.default is None:
                 default = option.default

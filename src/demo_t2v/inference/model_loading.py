@@ -158,10 +158,7 @@ def load_runner(
         from demo_t2v.core.compiler import check_compiler
 
         check_compiler(resolve_device(config.device, config.dtype)[0])
-    features = get_features(config)
-    if plan.offload != "none":
-        features.add("offloading")
-    check_features(features)
+    check_features(get_features(config) | plan.features)
     # Add the custom weights, unless `resolve_for_config` has already added them.
     if not model.loras and not model.single_files:
         model = model.with_custom_weights(config)

@@ -20,6 +20,7 @@ from demo_t2v.conditioning.pipeline_inputs import (
     warn_about_unused_negatives,
 )
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.execution import get_features, uses_fused_kernels
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, ResolvedConfig, get_flag
 from demo_t2v.core.errors import ConfigError, MotionPromptError
 from demo_t2v.core.messages import quote_value, warn_once
@@ -73,6 +74,13 @@ class DemoCalls:
             pipeline.disable_cache()
         else:
             pipeline.enable_cache(CacheConfig(config.cache, config.cache_interval))
+
+    def configure_kernels(self, config: InferenceConfig) -> None:
+        """Turn the fused kernels on or off. The pipeline itself checks its device and layers."""
+        if uses_fused_kernels(get_features(config)):
+            self.pipeline.enable_fused_kernels()
+        else:
+            self.pipeline.disable_fused_kernels()
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Raise ConfigError if the scheduler or cache does not support the number of steps."""
@@ -130,6 +138,9 @@ class BackboneCalls:
             self.pipeline.scheduler = make_flow_scheduler(
                 config.scheduler, self.pipeline.scheduler, config.timestep_spacing
             )
+
+    def configure_kernels(self, config: InferenceConfig) -> None:
+        """Do nothing, because these models have no fused kernels."""
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Warn if the steps do not suit the LoRAs or a distilled model."""

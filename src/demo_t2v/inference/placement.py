@@ -181,8 +181,8 @@ def identify_loaded_model(model: ModelInfo, config: InferenceConfig, plan: Memor
     keys = select_options(lambda option: option.load_time)
     options = config.model_dump(mode="json", include=set(keys))
     options |= {"offload": plan.offload, "vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
-    features = get_features(config)
-    if plan.fp8 or any(file.quantized_bytes for file in model.single_files.values()):
+    features = get_features(config) | plan.features
+    if any(file.quantized_bytes for file in model.single_files.values()):
         features.add("quantization")
     if not is_available("lora_swap", features):
         options["loras"] = identify_loras(config)
