@@ -13,6 +13,8 @@ To save time, the tests differ from real runs in these ways:
 - Most workflow tests of the official model use the two-level UNet of `helpers/shallow_layout.py`.
 - The quick comparison with the official trainer saves no checkpoints.
 
+With `--gpu`, the GPU is visible, and commands use neither the fork server nor these shortcuts.
+
 Fixtures import their dependencies lazily so that the xdist controller starts quickly.
 """
 
@@ -55,7 +57,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
     config.pluginmanager.register(network_guard)
-    if not config.getoption("gpu"):
+    uses_gpu = config.getoption("gpu")
+    if not uses_gpu:
         hide_accelerators()
     gc.set_threshold(50_000)  # as in the CLI; importing and building models create many objects
     config.add_cleanup(unfreeze_for_triton)
@@ -64,7 +67,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(folder.cleanup)
         os.environ["FORK_SERVER"] = folder.name
         os.environ["HF_MODULES_CACHE"] = f"{folder.name}/modules"  # $HOME may be read-only
-        if sys.platform == "linux":
+        if sys.platform == "linux" and not uses_gpu:
             from helpers import fork_server
 
             fork_server.write_commands(Path(folder.name))
@@ -132,8 +135,9 @@ def _one_thread() -> None:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _library_shortcuts() -> None:
-    if "diffusers" in sys.modules:  # otherwise, importing it would cost more than it saves
+def _library_shortcuts(pytestconfig: pytest.Config) -> None:
+    # Importing diffusers for this would cost more than it saves.
+    if "diffusers" in sys.modules and not pytestconfig.getoption("gpu"):
         from helpers import shortcuts
 
         shortcuts.install(Path(os.environ["FORK_SERVER"]))
