@@ -97,7 +97,7 @@ def test_make_bench_skips_exactly_the_scripts_that_need_arguments(
                 failing.add(f"benchmarks/{script.name}")
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     (skipped,) = re.findall("BENCH_SKIPPED := (.*)", makefile)
-    assert set(skipped.split()) == failing
+    assert set(skipped.split()) == failing | {"benchmarks/gpu.py"}  # which needs a GPU or --cpu
     assert "in $(filter-out $(BENCH_SKIPPED)," in makefile
 
 
