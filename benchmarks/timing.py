@@ -1,14 +1,11 @@
 """Shared benchmark utilities: interleaved timing, peak memory, FLOP counts and machine info.
 
-`in_turn({"ours": ours, "theirs": theirs, **ceiling.variants}, rounds=5)` times each variant.
-`ratio(results["ours"], results["theirs"])` then gives the median and range of the per-round ratios,
-and `ceiling.rates(results)` gives the machine's peak FLOP/s and bytes/s from the same run.
+`in_turn({"ours": ours, "theirs": theirs}, rounds=5)` times each variant.
+`ratio(results["ours"], results["theirs"])` then gives the median and range of the per-round ratios.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import platform
 import statistics
 import time
@@ -19,15 +16,11 @@ from typing import Any
 
 import diffusers
 import torch
-from rich.console import Console
 from torch.utils.flop_counter import FlopCounterMode, sdpa_flop_count
 
 from demo_t2v.core.devices import get_peak_memory
-from demo_t2v.models.device_layers import Linear
 
 Variant = Callable[[], object]
-
-MATRIX_PRODUCT, COPY = "matrix product", "copy"
 
 
 @dataclass(frozen=True)
@@ -99,31 +92,6 @@ def count_flops(run: Variant) -> int:
     return counter.get_total_flops()
 
 
-class Ceiling:
-    """Measures the machine's peak throughput with a large matmul and a memory copy.
-
-    Pass `variants` to the same `in_turn` call as the code under comparison.
-    """
-
-    def __init__(self, dtype: torch.dtype, device: str = "cpu") -> None:
-        side = 8192 if _is_cuda(device) else 2048
-        self.flops = 2 * side**3
-        layer = Linear(side, side, bias=False, device=device, dtype=dtype).requires_grad_(False)
-        rows = torch.randn(side, side, device=device, dtype=dtype)
-        source = torch.zeros(1 << 28, dtype=torch.uint8, device=device)
-        target = torch.ones_like(source)
-        self.bytes = 2 * source.numel()  # one read and one write
-        self.variants: dict[str, Variant] = {
-            MATRIX_PRODUCT: lambda: layer(rows),  # uses the same fast path as the UNet
-            COPY: lambda: target.copy_(source),
-        }
-
-    def rates(self, results: Mapping[str, Measurement]) -> tuple[float, float]:
-        """Return the FLOP/s and bytes/s of the fastest round."""
-        product, copy = (min(results[name].seconds) for name in (MATRIX_PRODUCT, COPY))
-        return self.flops / product, self.bytes / copy
-
-
 def environment(device: str = "cpu") -> dict[str, Any]:
     """Describe the device, thread count and library versions."""
     return {
@@ -134,17 +102,6 @@ def environment(device: str = "cpu") -> dict[str, Any]:
         "python": platform.python_version(),
         "date": time.strftime("%Y-%m-%d"),
     }
-
-
-def publish(
-    figures: Mapping[str, Any], arguments: argparse.Namespace, device: str, file: Path | None
-) -> None:
-    """Print the results with their environment as JSON, and also write them to `file` if given."""
-    report = environment(device) | {"arguments": vars(arguments)} | figures
-    text = json.dumps(report, indent=1, default=str)
-    Console().print_json(text)
-    if file is not None:
-        file.write_text(f"{text}\n", encoding="utf-8")
 
 
 def synchronize() -> None:

@@ -24,18 +24,22 @@ from typing import Any
 
 import numpy as np
 import torch
-from diffusers import AutoencoderKL, DDIMScheduler, UNet3DConditionModel
-from full_size import make_model
+from diffusers import AutoencoderKL, DDIMScheduler, ModelMixin, UNet3DConditionModel
 from numpy.typing import NDArray
 from safetensors.torch import load_file
 from timing import environment
-from transformers import CLIPTextModel, CLIPTokenizer
+from transformers import CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.allocator import allow_allocator_changes, keep_freed_memory
 from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.model_loading import load_runner
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.convert.importer import make_modelscope_scheduler
+from demo_t2v.weights.convert.key_maps import build_modelscope_vae
+from demo_t2v.weights.convert.openclip import build_openclip_tokenizer
 from demo_t2v.weights.resolve import resolve
 
 PROMPT, GUIDANCE, FULL_STEPS = "a dog runs over a beach", 9.0, 50
@@ -46,6 +50,42 @@ SIDES = (
 Mark = Callable[[], None]
 Job = Callable[[Mark], NDArray[Any]]
 """Generates frames (F, H, W, 3) in [0, 255], and calls its argument after each step."""
+TEXT = CLIPTextConfig(
+    hidden_size=1024, intermediate_size=4096, num_hidden_layers=24, num_attention_heads=16,
+    hidden_act="gelu", vocab_size=49_408, bos_token_id=49_406, eos_token_id=49_407, pad_token_id=0,
+)  # fmt: skip
+
+
+def save_random(network: Any, seed: int, folder: Path) -> None:
+    """Save a meta-device model with random half-precision weights."""
+    rng = torch.Generator().manual_seed(seed)
+    pool = torch.randn(1 << 22, generator=rng)
+    network.to_empty(device="cpu")
+    for weight in network.parameters():
+        width = weight[0].numel() if weight.ndim > 1 else 1
+        values = pool.to(weight.dtype).repeat(weight.numel() // len(pool) + 1)[: weight.numel()]
+        weight.data = values.reshape(weight.shape) * (width**-0.5 if weight.ndim > 1 else 0.02)
+        if weight.ndim == 1:
+            weight.data += 1
+    if not isinstance(network, ModelMixin):  # transformers buffers are uninitialized too
+        network.embeddings.position_ids = torch.arange(77)[None]
+    network.save_pretrained(folder)
+
+
+def make_model(folder: Path) -> None:
+    """Save ModelScopeT2V with random weights."""
+    with torch.device("meta"), torch.no_grad():
+        networks = {
+            "unet": DemoUNet(motion=False),
+            "vae": build_modelscope_vae(),
+            "content_encoder": CLIPTextModel(TEXT),
+        }
+    others = {"tokenizer": build_openclip_tokenizer(), "scheduler": make_modelscope_scheduler()}
+    DemoPipeline(**networks, **others).save_config(folder)
+    for name, component in others.items():
+        component.save_pretrained(folder / name)
+    for seed, (name, network) in enumerate(networks.items()):
+        save_random(network.half(), seed, folder / name)
 
 
 def load_ours(folder: Path, steps: int, dtype: str | None) -> Job:
@@ -145,7 +185,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         folder = args.model or Path(temporary)
         if not (folder / "unet").exists():
-            run_in_new_process(make_model, folder, False)
+            run_in_new_process(make_model, folder)
         compare(args.sides, folder, args.steps)
 
 

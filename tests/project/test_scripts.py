@@ -1,4 +1,4 @@
-"""Tests for the DeepSpeed launchers, the built-in model recipes and the GPU run script."""
+"""Tests for the DeepSpeed launchers, the built-in model recipes and the GPU wheels script."""
 
 import importlib
 import json
@@ -8,19 +8,13 @@ import shutil
 import socket
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 from types import ModuleType
 
 import compare_encoders
 import pytest
-import torch
-import yaml
-from safetensors.torch import load_file
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.built_in import BUILT_IN
-from demo_t2v.pipeline import DemoPipeline
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
 from helpers.systems import needs_bash, needs_signals
 from launch import check_launcher, split, with_free_port
@@ -29,7 +23,6 @@ TRAIN = "train --config configs/t2v_train_deepspeed.yaml"
 GENERATE = "generate --config configs/t2v_inference_deepspeed.yaml"
 STAGES = ["autoencoder", "clip", "motion-encoder", "stills", "base", "demo", "decoder", "encoder"]
 STAGES += ["fast"]
-needs_timeout = pytest.mark.skipif(not shutil.which("timeout"), reason="needs GNU timeout")
 
 
 def run_script(name: str, *args: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -210,50 +203,6 @@ def test_tiny_recipe_runs_end_to_end(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "score.json").read_text("utf-8"))["subjects"]
 
 
-def gpu_run(out: Path, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run the GPU script on the CPU."""
-    known = {"PYTHON": PYTHON, "DEVICE": "cpu", "WHEELS": str(out / "none")}
-    known |= {"MODEL": str(BUILT_IN["sprites"])}
-    return run_script("gpu/run.sh", str(out), **known | variables)
-
-
-def parse_outcomes(report: str) -> dict[str, str]:
-    """Parse the outcome of each part from the report."""
-    return dict(re.findall(r"^(\S+) +\d+  (.+)$", report, re.MULTILINE))
-
-
-@needs_bash
-@needs_timeout
-@pytest.mark.parametrize(("limit", "seconds"), [("", 60), ("1620", 180)])
-def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path, limit: str, seconds: int) -> None:
-    """A fake `timeout` allows each part 0.1 s, and the environment check takes longer."""
-    write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 0.1 "$@"')
-    slow = f'case "$*" in *gpu/check*) sleep 300 ;; *) exec {PYTHON} "$@" ;; esac'
-    write_program(tmp_path / "python", slow)
-    path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
-    done = gpu_run(
-        tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path, LIMIT=limit
-    )
-    assert done.stdout == (tmp_path / "out" / "report.txt").read_text("utf-8")
-    assert parse_outcomes(done.stdout) == {"environment": f"timed out after {seconds} s"}
-
-
-@needs_bash
-def test_gpu_run_starts_no_part_without_time_left(tmp_path: Path) -> None:
-    done = gpu_run(tmp_path, LIMIT="10", PARTS="environment fp16")
-    parts = ("environment", "fp16")
-    assert parse_outcomes(done.stdout) == dict.fromkeys(parts, "skipped: no time left")
-
-
-@needs_bash
-@needs_timeout
-def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
-    """The slow end-to-end test covers an environment with nothing missing."""
-    done = gpu_run(tmp_path, PARTS="environment", DEVICE="cuda", CUDA_VISIBLE_DEVICES="")
-    assert parse_outcomes(done.stdout)["environment"].startswith("failed with code 1")
-    assert "\nmissing: a GPU that torch sees\n" in done.stdout
-
-
 def test_gpu_run_wheels_match_the_constraints() -> None:
     script = (ROOT / "scripts" / "gpu/wheels.sh").read_text("utf-8")
     lines = (ROOT / "constraints.txt").read_text("utf-8").splitlines()
@@ -273,63 +222,6 @@ def test_gpu_wheels_are_downloaded_for_the_target_python(tmp_path: Path, version
     )
     assert done.returncode == 0, done.stderr
     assert (f"--python-version {version}" in done.stdout) == bool(version)
-
-
-@needs_bash
-@needs_timeout
-@pytest.mark.slow
-@pytest.mark.extended
-def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
-    """The time limits assume a GPU, so this test extends them."""
-    out = tmp_path / "out"
-    write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1500 "$@"')
-    done = gpu_run(
-        out,
-        PATH=f"{tmp_path}:{ENVIRONMENT['PATH']}",
-        LIMIT="3000",
-        TRAINING="1",
-        REST="900",
-        SCORE="1 1",
-        STEPS="2",
-        TRAIN="batch_size=0",
-        RECIPE="batch_size=2 num_frames=4 tensorboard=null fast.distillation.solver_steps=1",
-        DENOISER="--widths 64 64 --side 8 --frames 2 --dtype float32",
-        PARTS="environment bf16 8GB train-step training pack denoiser",
-    )
-    found = parse_outcomes(done.stdout)
-    assert found.pop("train-step").startswith("failed with code 2: ")
-    assert set(found) == {"environment", "bf16", "8GB", "training", "pack", "denoiser"}
-    assert set(found.values()) == {"ok"}, done.stdout
-    files = {file.name: file.stat().st_size for file in out.iterdir()}
-    names = {"report.txt", "results.tar.gz", "model-unet.tar", "model-rest.tar"}
-    assert set(files) == names
-    assert max(files.values()) < 16 << 20
-    for name in names - {"report.txt"}:
-        with tarfile.open(out / name) as packed:
-            packed.extractall(out / "home", filter="data")
-    for file in (out / "home").rglob("*.safetensors"):
-        assert {tensor.dtype for tensor in load_file(file).values()} == {torch.float16}, file
-    pipe = DemoPipeline.from_pretrained(out / "home")
-    assert pipe.vae.config.sample_size == 128
-    card = (out / "home" / "README.md").read_text("utf-8")
-    assert "128x128 pixels" in card
-    assert yaml.safe_load(card.split("---")[1])["license"] == "mit"
-    for name in ("score", "score-fast"):
-        scores = json.loads((out / f"home/run/{name}.json").read_text("utf-8"))
-        assert len(scores["subjects"][0]["videos"]) == 2
-    known = json.loads((out / "home/environment.json").read_text("utf-8"))
-    assert (known["missing"], known["torch"]) == ([], torch.__version__)
-    plan = json.loads((out / "home/run/plan.json").read_text("utf-8"))
-    steps = plan["demo"][0].removeprefix("num_steps=")
-    assert json.loads((out / "home/full_size-bf16.json").read_text("utf-8"))["all_finite"] is True
-    denoiser = json.loads((out / "home/denoiser.json").read_text("utf-8"))
-    assert denoiser["variants"].keys() == {"demo", "diffusers base"}
-    assert 0 < denoiser["shares"]["aten::copy_"] < 1
-    stages, _, speed = done.stdout.partition("forward pass")
-    assert re.search(r"\ndemo +[\d.]+ +\d+% .*\ndiffusers base .* 1\.00\n.*aten::copy_ \d+%", speed)
-    lines = [line.split() for line in stages.splitlines()]
-    assert [line[-2] for line in lines if line[:1] == ["demo"]] == [steps]  # the last step
-    assert "real clips, trained pairs: motion 100.0%, thing 100.0% of 1 videos" in done.stdout
 
 
 @pytest.mark.slow
