@@ -123,8 +123,7 @@ def test_projection_adds_median_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings("meta", "", None)  # the full workload, without a GPU's clock
     result = calls.time_call(lambda *_: np.zeros(16), settings, 16, 10)
     assert (result["step"], result["decoding"], result["call"]) == (1, 2, 58)
-    with pytest.raises(RuntimeError, match="NaN"):
-        calls.time_call(lambda *_: np.full(16, np.nan), settings, 16, 10)
+    assert not calls.time_call(lambda *_: np.full(16, np.nan), settings, 16, 10)["is_finite"]
 
 
 def test_tables_derive_ratios_and_the_fraction_of_the_ceiling() -> None:
@@ -133,7 +132,7 @@ def test_tables_derive_ratios_and_the_fraction_of_the_ceiling() -> None:
     rows = [
         machine | {"flops_per_second": 800e12, "flops": {"demo": 10e12}},
         call | {"name": "demo", "step": 0.4, "call": 21, "vram": 12},
-        call | {"name": "official", "step": 1.6, "call": 84, "vram": 20},
+        call | {"name": "official", "step": 1.6, "call": 84, "vram": 20, "is_finite": False},
         {"kind": "first video", "name": "demo-unfused", "seconds": 15},
         {"kind": "first video", "name": "demo-empty-cache", "seconds": 24},
     ]
@@ -142,6 +141,7 @@ def test_tables_derive_ratios_and_the_fraction_of_the_ceiling() -> None:
     assert ["DEMO, ours", "16", "400.0 ms", "50%", "1000 ms", "*21.00 s", "12.0 GiB", ""] in table
     assert ["Call at batch size 16: demo / official", "0.25", "0.33"] in table
     assert ["Start to file, empty Triton cache: fused - unfused", "+9.0 s", "+15 s"] in table
+    assert "The frames contain NaN" in report
 
 
 @pytest.mark.slow
@@ -172,6 +172,7 @@ def test_cpu_mode_fills_the_tables(tmp_path: Path) -> None:
     has_recipe = find_spec("deepspeed") and (REFERENCES.is_dir() or find_spec("torchvision"))
     assert skipped == {"official", "recipe-official", *([] if has_recipe else ["recipe"])}
 
+    assert "NaN" not in done.stdout
     table = read_tables(done.stdout)
     generation = [row for row in table if row[0].startswith(("DEMO,", "Base model,"))]
     assert [row[1] for row in generation] == ["1"] * 5 + ["2"] * 5

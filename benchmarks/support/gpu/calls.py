@@ -39,8 +39,6 @@ def time_call(
             f"Expected {batch_size} videos after {steps} steps, but got {len(frames)} videos after "
             f"{len(intervals) - 1} steps."
         )
-    if not np.isfinite(frames).all():
-        raise RuntimeError("The frames contain NaN or infinity, so the timing is not valid.")
     step = statistics.median(intervals[1:-1])
     missing = settings.workload.steps - steps
     return {
@@ -49,6 +47,7 @@ def time_call(
         "decoding": intervals[-1],
         "call": sum(intervals) + missing * step,
         "is_projected": missing > 0,
+        "is_finite": bool(np.isfinite(frames).all()),
         "intervals": intervals,
     }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import time
 from itertools import pairwise
 from typing import Any
@@ -38,6 +39,7 @@ class Clock:
 def reset_peak_vram() -> None:
     """Release cached VRAM, and start a new measurement of the peak."""
     if torch.cuda.is_available():
+        gc.collect()
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats()
 

@@ -202,6 +202,11 @@ def _format_outcomes(outcomes: Sequence[Outcome]) -> str:
     times = ", ".join(f"{outcome.side} {outcome.seconds:.0f} s" for outcome in finished)
     lines = [_wrap(f"Finished, with loading and compiling: {times}.")] if times else []
     lines += [
+        f"{outcome.side}: The frames contain NaN or infinity, so its times may be too low."
+        for outcome in outcomes
+        if _find(outcome.rows, "call", is_finite=False)
+    ]
+    lines += [
         f"{outcome.side}: {outcome.status}. {outcome.detail}".strip()
         for outcome in outcomes
         if outcome.status != "finished"
