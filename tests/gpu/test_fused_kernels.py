@@ -20,6 +20,7 @@ from peft import LoraConfig
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from demo_t2v.core import cuda_graphs
+from demo_t2v.core.precision import disable_tf32
 from demo_t2v.diffusion import graphed_unet
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.schedulers import make_scheduler
@@ -35,6 +36,9 @@ from helpers.triton_kernels import SMALL_UNET, measure_errors, randomize, relati
 STEPS = graphed_unet.MIN_GRAPH_PASSES
 HALF = [torch.float16, torch.bfloat16]
 TIMELINE = {"motion_prompt": "0: rises; 2: falls", "num_frames": 5}
+only_on_gpu = pytest.mark.parametrize(
+    "device", [pytest.param("cuda", marks=pytest.mark.gpu)], indirect=True
+)
 
 
 @cache
@@ -114,14 +118,13 @@ def test_each_kernel_matches_float64(dtype):
     assert all(error < 0.5 for error in errors.values()), errors
 
 
-@pytest.mark.gpu
+@only_on_gpu
 @pytest.mark.parametrize(
     "name", ["group_norm", "add_layer_norm", "geglu", "add_with_bias", "short"]
 )
 @torch.no_grad()
-def test_kernels_index_more_than_2_to_the_31_values(name):
-    if torch.cuda.mem_get_info()[0] < 24 << 30:
-        pytest.skip("Needs 24 GiB of free VRAM.")
+def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
+    reserve(vram=14, ram=0)
     small = torch.randn(4096, 128, device="cuda:0", dtype=torch.float16)
     weight, bias = small[:2]
 
@@ -269,8 +272,7 @@ def test_weights_of_another_dtype_use_the_reference(pipe, seen):
     assert not seen["add_layer_norm"]
 
 
-@pytest.mark.gpu
-@pytest.mark.parametrize("device", ["cuda"], indirect=True)
+@only_on_gpu
 @pytest.mark.parametrize("mode", ["model", "sequential", "group", "float8"])
 def test_offloaded_and_quantized_weights_work(pipe, seen, mode):
     if mode == "float8":
@@ -352,8 +354,7 @@ def test_capture_without_memory_runs_eagerly(pipe, seen, monkeypatch):
     assert not seen["replays"]
 
 
-@pytest.mark.gpu
-@pytest.mark.parametrize("device", ["cuda"], indirect=True)
+@only_on_gpu
 def test_calls_leave_no_memory_behind(pipe, seen):
     def measure():
         latents_of(pipe, height=128, width=128)
@@ -364,8 +365,7 @@ def test_calls_leave_no_memory_behind(pipe, seen):
     assert seen["captures"] == 5
 
 
-@pytest.mark.gpu
-@pytest.mark.parametrize("device", ["cuda"], indirect=True)
+@only_on_gpu
 @pytest.mark.parametrize("scheduler", ["ddim", "dpm++", "heun"])
 def test_steps_do_not_wait_for_the_gpu(pipe, scheduler):
     def watch(pipe, step, _timestep, tensors):  # a capture waits, in the first or second step
@@ -396,13 +396,11 @@ def test_unusable_triton_cache_falls_back(tmp_path):
     assert done.stderr.count("TRITON_CACHE_DIR") == 1
 
 
-@pytest.mark.gpu
+@only_on_gpu
 @pytest.mark.parametrize("dtype", HALF, ids=str)
 @torch.no_grad()
-def test_official_size_is_as_accurate_as_pytorch(dtype, monkeypatch):
-    if torch.cuda.mem_get_info()[0] < 16 << 30:
-        pytest.skip("Needs 16 GiB of free VRAM.")
-    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
+def test_official_size_is_as_accurate_as_pytorch(reserve, dtype):
+    reserve(vram=10, ram=0)
     with torch.device("cuda:0"):
         unet = torch.nn.Module.to(randomize(DemoUNet()), dtype)
         inputs = [
@@ -416,6 +414,7 @@ def test_official_size_is_as_accurate_as_pytorch(dtype, monkeypatch):
 
     fused, plain = predict(True), predict(False)
     torch.nn.Module.float(unet)
-    expected = predict(False)
+    with disable_tf32():
+        expected = predict(False)
     assert not torch.equal(fused, plain)
     assert relative_error(fused, expected) <= 1.5 * relative_error(plain, expected)
