@@ -169,7 +169,7 @@ def options_table(path: str) -> str:
         default = "required" if field.is_required() else shown_default(entry)
         for option in (item for item in field.metadata if isinstance(item, Option)):
             flag = option.flag or name.replace("_", "-")
-            names += f", `--{flag} / --no-{flag}`" if field.default is True else f", `--{flag}`"
+            names += f", `--{flag} / --no-{flag}`" if option.negatable else f", `--{flag}`"
             description = option.help
             if option.default and field.default is None:
                 default = option.default

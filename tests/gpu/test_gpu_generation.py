@@ -14,6 +14,7 @@ extended_on_cpu = pytest.mark.extended_on_cpu
 
 SMALL = ("resolution=[64,64]", "max_frames=2")
 RAM = 6
+KERNELS = ["--fused-kernels", pytest.param("--no-fused-kernels", marks=extended_on_cpu)]
 
 
 def generate(shell: Shell, *options: object, model: str = "models/demo"):
@@ -47,13 +48,15 @@ def test_inference_script_runs_the_official_batch_on_8_gb(shell, reserve, make_c
     assert_videos(shell, shell.folder / "inference", 25)
 
 
+@pytest.mark.parametrize("kernels", KERNELS)
 @pytest.mark.parametrize("gib", [4, *(pytest.param(n, marks=extended_on_cpu) for n in (6, 8))])
-def test_one_video_fits_a_small_gpu(shell, reserve, make_clone, report_peak, gib):
+def test_one_video_fits_a_small_gpu(shell, reserve, make_clone, report_peak, gib, kernels):
     reserve(vram=gib, ram=RAM)
     make_clone()
     shell.limit_vram(gib)
-    command = generate(shell)
-    report_peak(f"DEMO, one video, {gib} GB GPU", command)
+    command = generate(shell, kernels)
+    report_peak(f"DEMO, one video, {gib} GB GPU, {kernels}", command)
+    assert "fused kernels cannot run" not in command.output
     assert "Out of memory" not in command.output, "The memory plan did not fit."
     assert not shell.on_gpu or command.peak.reserved <= gib - CONTEXT_GIB
 

@@ -7,6 +7,7 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.inference.runner import Runner
+from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights import memory
 from demo_t2v.weights.model import ModelInfo
@@ -26,7 +27,7 @@ def switches(monkeypatch):
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        ("", True),
+        ("", DemoUNet.fused_kernels),  # the same default as in Python
         ("--no-fused-kernels", False),
         ("fused_kernels=false", False),
         ("--config off.yaml", False),
@@ -46,10 +47,10 @@ def test_option_reaches_the_pipeline_and_regenerates_nothing(
 
 def test_loaded_model_is_reused_with_the_other_setting(flat_folder, switches):
     model, loaded = resolve(str(flat_folder)), {}
-    on = plan_and_load(model, InferenceConfig(), loaded=loaded)
+    on = plan_and_load(model, InferenceConfig(fused_kernels=True), loaded=loaded)
     off = plan_and_load(model, InferenceConfig(fused_kernels=False), loaded=loaded)
     assert off.pipeline is on.pipeline
-    Runner(on.pipeline, InferenceConfig(compile=True))
+    Runner(on.pipeline, InferenceConfig(fused_kernels=True, compile=True))
     assert switches == [True, False, False]
 
 

@@ -50,8 +50,8 @@ def time_demo(session: Session) -> None:
     _run("warm-up", [*_build_our_command(settings, model, 1), "--no-fused-kernels"])
     command = _build_our_command(settings, model, settings.workload.steps)
     _time(session, "demo-unfused", [*command, "--no-fused-kernels"])
-    _time(session, "demo-empty-cache", command)
-    _time(session, "demo", command)
+    _time(session, "demo-empty-cache", [*command, "--fused-kernels"])
+    _time(session, "demo", [*command, "--fused-kernels"])
 
 
 def time_base(session: Session) -> None:
@@ -59,6 +59,7 @@ def time_base(session: Session) -> None:
     ours = save_base_model(settings)
     theirs = save_once(settings, "diffusers", lambda: build_diffusers_pipeline(settings))
     reset_peak_vram()
-    _run("warm-up", _build_our_command(settings, ours, 2))
-    _time(session, "base", _build_our_command(settings, ours, settings.workload.steps))
+    _run("warm-up", [*_build_our_command(settings, ours, 2), "--fused-kernels"])
+    command = _build_our_command(settings, ours, settings.workload.steps)
+    _time(session, "base", [*command, "--fused-kernels"])
     _time(session, "diffusers", _build_diffusers_command(settings, theirs, settings.workload.steps))
