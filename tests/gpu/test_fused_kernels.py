@@ -1,4 +1,4 @@
-"""The pipeline with fused kernels and CUDA graphs. On a CPU, stand-ins replace both."""
+"""The pipeline with fused kernels. On a CPU, their references stand in for them."""
 
 import copy
 import filecmp
@@ -19,9 +19,7 @@ from diffusers.models.attention_dispatch import attention_backend
 from peft import LoraConfig
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from demo_t2v.core import cuda_graphs
 from demo_t2v.core.precision import disable_tf32
-from demo_t2v.diffusion import graphed_unet
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.models import fused_kernels, ops
@@ -33,7 +31,7 @@ from helpers.pipelines import changed, latents_of
 from helpers.tiny_pipeline import make_tiny_pipeline
 from helpers.triton_kernels import SMALL_UNET, measure_errors, randomize, relative_error
 
-STEPS = graphed_unet.MIN_GRAPH_PASSES
+STEPS = 3
 HALF = [torch.float16, torch.bfloat16]
 TIMELINE = {"motion_prompt": "0: rises; 2: falls", "num_frames": 5}
 only_on_gpu = pytest.mark.parametrize(
@@ -58,27 +56,20 @@ def build_pipeline(levels):
 
 @pytest.fixture
 def seen(device, monkeypatch):
-    """Counts the kernels that ran, and the graphs that were captured and replayed."""
+    """Counts the kernels that ran."""
     if device == "cpu":
         kernel_stand_ins.install(monkeypatch)
     elif not fused_kernels.is_supported(torch.device(device), torch.float16):
         pytest.skip("The fused kernels need an NVIDIA GPU from Ampere on.")
     monkeypatch.setattr(fused_kernels, "_tested", {})
-    counts = Counter()
+    counts, run = Counter(), Kernels.run
 
-    def count(owner, method, name=None):
-        original = getattr(owner, method)
+    def counted(kernels, name, *args):
+        result = run(kernels, name, *args)
+        counts[name] += result is not None
+        return result
 
-        def counted(*args):
-            result = original(*args)
-            counts[name or args[1]] += result is not None
-            return result
-
-        monkeypatch.setattr(owner, method, counted)
-
-    count(Kernels, "run")
-    count(cuda_graphs, "_capture", "captures")
-    count(cuda_graphs._Graph, "replay", "replays")
+    monkeypatch.setattr(Kernels, "run", counted)
     return counts
 
 
@@ -152,26 +143,21 @@ def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
         assert relative_error(part, expected) < 2e-3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("options", "captures"),
+    "options",
     [
-        ({}, 1),
-        ({"prompt": ["a car falls", "a fish"], "motion_strength": 0.5}, 1),
-        ({"motion_guidance_scale": 3.0, "bypass_guidance_scale": 1.0}, 2),
-        ({"guidance_interval": (0.4, 1.0)}, 2),
-        (TIMELINE, 1),
-        ({"output_attention": True}, 0),
+        {},
+        {"prompt": ["a car falls", "a fish"], "motion_strength": 0.5},
+        {"motion_guidance_scale": 3.0, "bypass_guidance_scale": 1.0},
+        TIMELINE,
+        {"output_attention": True},
     ],
-    ids=["plain", "batch", "bypass", "interval", "timeline in windows", "attention maps"],
+    ids=["plain", "batch", "bypass", "timeline in windows", "attention maps"],
 )
-def test_kernels_and_graphs_keep_the_result(pipe, seen, monkeypatch, options, captures):
+def test_kernels_keep_the_result_and_repeat_it(pipe, seen, options):
     actual = assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, **options))
-    assert seen["captures"] == captures
     assert all(seen[name] for name in ("group_norm", "add_layer_norm", "geglu", "short_attention"))
-    monkeypatch.setattr(graphed_unet, "MAX_GRAPH_POSITIONS", 0)
     assert torch.equal(latents_of(pipe, **options), actual)
-    assert seen["captures"] == captures
 
 
 def test_vae_matches_pytorch(pipe, seen):
@@ -183,18 +169,17 @@ def test_vae_matches_pytorch(pipe, seen):
     assert seen["add_with_bias"]
 
 
-def test_step_cache_runs_without_graphs(pipe, seen):
+def test_step_cache_works(pipe, seen):
     pipe.enable_cache(CacheConfig("deep"))
     assert_matches_pytorch(pipe)
     assert seen["group_norm"]
-    assert not seen["captures"]
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Already found a `peft_config`")
 @pytest.mark.parametrize("when", ["between calls", "in a callback"])
 @pytest.mark.parametrize("change", ["scale", "disable", "fuse", "add", "unload"])
-def test_changed_lora_takes_effect(pipe, seen, change, when):
+def test_changed_lora_takes_effect(pipe, change, when):
     add_lora(pipe)
     unchanged = latents_of(pipe)
     apply = {
@@ -206,7 +191,7 @@ def test_changed_lora_takes_effect(pipe, seen, change, when):
     }[change]
 
     def callback(pipe, step, _timestep, tensors):
-        if step == 1 and when == "in a callback":
+        if step == 0 and when == "in a callback":
             apply(pipe)
         return tensors
 
@@ -216,27 +201,14 @@ def test_changed_lora_takes_effect(pipe, seen, change, when):
         pipe, lambda pipe: latents_of(copy.deepcopy(pipe), callback_on_step_end=callback)
     )
     assert relative_error(actual, unchanged) > 0.02
-    assert seen["captures"] == (2 if when == "between calls" else 3)
 
 
-def test_number_of_graphs_is_limited(pipe, seen):
-    add_lora(pipe)
-
-    def fade(pipe, step, _timestep, tensors):
-        pipe.set_adapters("default", 1 / (1 + step // 2))
-        return tensors
-
-    latents_of(pipe, num_inference_steps=14, callback_on_step_end=fade)
-    assert seen["captures"] == cuda_graphs.MAX_CAPTURES
-
-
-def test_hooks_run_in_every_step(pipe, seen):
+def test_hooks_run_in_every_step(pipe):
     outputs = []
     conv = pipe.unet.mid_block.resnets[0].conv1
     conv.register_forward_hook(lambda _, inputs, output: outputs.append((inputs[0], output)))
     latents_of(pipe)
     assert len(outputs) == STEPS
-    assert not seen["captures"]
     assert relative_error(outputs[0][1], conv(outputs[0][0])) < 2e-3  # with the bias
 
 
@@ -283,7 +255,6 @@ def test_offloaded_and_quantized_weights_work(pipe, seen, mode):
         getattr(pipe.to("cpu"), f"enable_{mode}_cpu_offload")()
     assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, output_type="pt"))
     assert seen["group_norm"]
-    assert not seen["captures"]
 
 
 def test_weights_are_unchanged_after_a_failed_call(pipe, tmp_path):
@@ -304,7 +275,7 @@ def test_weights_are_unchanged_after_a_failed_call(pipe, tmp_path):
             assert filecmp.cmp(tmp_path / "before" / name, tmp_path / other / name, shallow=False)
 
 
-def test_one_thread_decodes_while_another_denoises(pipe, seen):
+def test_one_thread_decodes_while_another_denoises(pipe):
     expected = latents_of(pipe)
     frames, is_done = pipe.decode_latents(expected).cpu(), threading.Event()
 
@@ -322,7 +293,6 @@ def test_one_thread_decodes_while_another_denoises(pipe, seen):
             is_done.set()
     assert decoded.result()
     assert all(torch.equal(result, expected) for result in results)
-    assert seen["captures"] == 3
 
 
 @pytest.mark.parametrize("fault", ["wrong result", "NaN", "error", "later error"])
@@ -341,35 +311,21 @@ def test_faulty_kernel_falls_back_and_says_so_once(pipe, monkeypatch, caplog, fa
     assert ("Read-only" if "error" in fault else "geglu gave a wrong result") in warning
 
 
-def test_capture_without_memory_runs_eagerly(pipe, seen, monkeypatch):
-    expected, capture = latents_of(pipe), cuda_graphs._capture
-
-    def fail(*args):
-        graph = torch.zeros(1, device=args[0].device) + 1  # noqa: F841 (a graph must not be empty)
-        raise torch.OutOfMemoryError("out of memory")
-
-    monkeypatch.setattr(cuda_graphs, "_capture", lambda _, *args: capture(fail, *args))
-    seen.clear()
-    assert torch.equal(latents_of(pipe), expected)
-    assert not seen["replays"]
-
-
 @only_on_gpu
-def test_calls_leave_no_memory_behind(pipe, seen):
+def test_calls_leave_no_memory_behind(pipe):
     def measure():
         latents_of(pipe, height=128, width=128)
         return torch.cuda.memory_allocated(), torch.cuda.memory_reserved()
 
     first, *_, last = [measure() for _ in range(5)][1:]
     assert last == first
-    assert seen["captures"] == 5
 
 
 @only_on_gpu
 @pytest.mark.parametrize("scheduler", ["ddim", "dpm++", "heun"])
 def test_steps_do_not_wait_for_the_gpu(pipe, scheduler):
-    def watch(pipe, step, _timestep, tensors):  # a capture waits, in the first or second step
-        torch.cuda.set_sync_debug_mode("error" if 1 <= step < pipe.num_timesteps - 1 else "default")
+    def watch(pipe, step, _timestep, tensors):
+        torch.cuda.set_sync_debug_mode("error" if step < pipe.num_timesteps - 1 else "default")
         return tensors
 
     pipe.scheduler = make_scheduler(scheduler, pipe.scheduler.config)

@@ -66,8 +66,6 @@ class BatchSpec:
     cached: int = 0
     vae_tiling: bool = False
     is_float16: bool = False
-    uses_cuda_graph: bool = False
-    """Whether the denoiser's pass is captured, unless the memory plan offloads its weights."""
 
     @property
     def effective_batch_size(self) -> int:

@@ -18,14 +18,10 @@ Feature = Literal[
     "fused_kernels",
     "lora",
     "max_memory",
-    "step_cache",
     "offload_option",  # the user has chosen an offloading strategy
     "offloading",  # weights are offloaded, by that option or by the memory plan
     "quantization",  # fp8 or GGUF weights
-    "other_backbone",  # Wan or LTX
-    "other_device",  # any device but a CUDA GPU
     "automatic_plan",  # choosing the batch size and the offloading, also after an error
-    "cuda_graphs",  # replaying the UNet pass, which is part of `fused_kernels`
     "lora_swap",  # exchanging the LoRAs of a loaded model
     "model_reuse",  # keeping a loaded model for the next workload
 ]
@@ -69,10 +65,8 @@ CONFLICTS: Final = (
     Conflict("lora_swap", {"compile", "quantization"}),
     # DeepSpeed's hooks and shards cannot be removed.
     Conflict("model_reuse", {"deepspeed"}),
-    # The kernels are written for DEMO's layers, and torch.compile generates its own.
-    Conflict("fused_kernels", {"other_backbone", "other_device", "compile"}),
-    # A graph repeats the same operations on weights at fixed addresses.
-    Conflict("cuda_graphs", {"offloading", "deepspeed", "step_cache"}),
+    # torch.compile generates its own kernels.
+    Conflict("fused_kernels", {"compile"}),
 )
 
 
@@ -84,7 +78,6 @@ def get_features(config: InferenceConfig) -> set[Feature]:
         "fused_kernels": config.fused_kernels,
         "lora": bool(config.lora),
         "max_memory": config.max_memory is not None,
-        "step_cache": config.cache is not None,
         "offload_option": config.offload != "none",
         "offloading": config.offload != "none",
     }

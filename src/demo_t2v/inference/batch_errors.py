@@ -35,10 +35,7 @@ def failed_while_decoding(error: Exception) -> bool:
 
 
 def can_retry_with_smaller_batch(error: Exception, device: torch.device) -> bool:
-    """Return True if `device` is still usable after `error` and a smaller batch may succeed.
-
-    This synchronizes the device, so no other thread may be capturing a CUDA graph.
-    """
+    """Return True if `device` is still usable after `error` and a smaller batch may succeed."""
     is_launch_error = any(words in str(error) for words in _KERNEL_LAUNCH_ERRORS)
     if not (is_out_of_memory(error) or is_launch_error):
         return False
@@ -51,10 +48,7 @@ def can_retry_with_smaller_batch(error: Exception, device: torch.device) -> bool
 
 
 def is_fatal(error: Exception, device: torch.device) -> bool:
-    """Return True if `error` should end the run, because later batches would also fail.
-
-    Like `can_retry_with_smaller_batch`, this may synchronize the device.
-    """
+    """Return True if `error` should end the run, because later batches would also fail."""
     return as_device_error(error) is not None or (
         isinstance(error, _FATAL) and not can_retry_with_smaller_batch(error, device)
     )

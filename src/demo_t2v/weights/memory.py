@@ -32,7 +32,6 @@ from demo_t2v.config.execution import (
     check_features,
     get_features,
     is_available,
-    uses_fused_kernels,
 )
 from demo_t2v.config.inference import (
     CHOSEN_BY_PLANNER,
@@ -41,7 +40,6 @@ from demo_t2v.config.inference import (
     Offload,
     ResolvedConfig,
 )
-from demo_t2v.core.cuda_graphs import MAX_GRAPH_POSITIONS
 from demo_t2v.core.devices import (
     SHARED_MEMORY,
     get_device_name_and_memory,
@@ -228,8 +226,6 @@ def estimate_peak_memory(
     """Estimate the peak memory of a run in bytes: VRAM on a GPU, process memory on the CPU."""
     kind = "cpu" if device == "cpu" else "gpu"
     active = estimate_activation_bytes(networks, request, plan)
-    if request.uses_cuda_graph and is_available("cuda_graphs", plan.features):
-        active["unet"] *= 2  # the graph's pool is separate from the memory of the warmup pass
     needs, weights = dict[str, float](), dict[str, int]()
     for name, network in networks.items():
         in_float32 = name in get_spec_for_components(networks).float32_components
@@ -542,9 +538,9 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
 
     window = config.window_frames or model.defaults.frames
     windows = split_windows(config.num_frames, window, config.window_stride)
-    device, dtype = model.resolve_device(config.device, config.dtype)
+    dtype = model.resolve_device(config.device, config.dtype)[1]
     copies = {None: 0, "deep": 1, "forecast": 2}[config.cache]
-    request = BatchSpec(
+    return BatchSpec(
         batch=min(config.batch_size, videos),
         frames=config.num_frames,
         height=config.height,
@@ -555,23 +551,6 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
         window=window,
         cached=copies * sum(span.stop - span.start for span in windows),
     )
-    return replace(request, uses_cuda_graph=_uses_cuda_graph(model, config, request, device))
-
-
-def _uses_cuda_graph(
-    model: ModelInfo, config: InferenceConfig, request: BatchSpec, device: str
-) -> bool:
-    """Return True if the pipeline would replay the UNet pass of `request` as a CUDA graph."""
-    features = get_features(config)
-    if not model.is_demo:
-        features.add("other_backbone")
-    if device.partition(":")[0] != "cuda":
-        features.add("other_device")
-    if not (uses_fused_kernels(features) and is_available("cuda_graphs", features)):
-        return False
-    downsampling = 2 ** (len(model.autoencoder["block_out_channels"]) - 1)
-    positions = request.frames_per_pass * request.height * request.width // downsampling**2
-    return bool(request.effective_batch_size * positions <= MAX_GRAPH_POSITIONS)
 
 
 def estimate_activation_bytes(
