@@ -74,15 +74,6 @@ def test_one_video_needs_the_documented_vram(shell, reserve, make_clone, report_
 
 
 @extended_on_cpu
-def test_typed_max_memory_bounds_the_reserved_vram(shell, reserve, make_clone, report_peak):
-    reserve(vram=6, ram=RAM)
-    make_clone()
-    command = generate(shell, "--max-memory", "6GiB")
-    report_peak("DEMO, one video, --max-memory 6GiB", command)
-    assert not shell.on_gpu or command.peak.reserved <= 6 - 0.5  # no context is smaller
-
-
-@extended_on_cpu
 def test_converted_model_generates(shell, reserve, make_clone, report_peak):
     reserve(vram=TOLERANCE * GENERATION["none"], ram=RAM)
     make_clone()

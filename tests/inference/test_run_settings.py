@@ -1,4 +1,4 @@
-"""The settings of torch that hold during a run: the device, the allocator's limit and TF32."""
+"""The settings of torch that hold during a run: the device and TF32."""
 
 import threading
 from contextlib import contextmanager
@@ -13,7 +13,6 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.inference.backends.deepspeed import shard_denoiser
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.model_loading import plan_and_load
-from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.precision import record_tf32, uses_tf32
@@ -52,34 +51,6 @@ def test_only_explicit_float32_turns_tf32_off(tmp_path, flat_folder, command, dt
         assert in_process.run(tmp_path, command, *words).returncode == 0
     assert seen == {expected}
     assert uses_tf32()
-
-
-def test_only_a_typed_budget_limits_the_allocator_and_only_during_the_run(flat_folder, monkeypatch):
-    fractions, seen, loaded = [0.5], [], {}
-    for name, function in {
-        "get_per_process_memory_fraction": lambda _: fractions[-1],
-        "set_per_process_memory_fraction": lambda fraction, _: fractions.append(fraction),
-    }.items():
-        monkeypatch.setattr(torch.cpu, name, function, raising=False)
-    monkeypatch.setattr(devices, "get_ram", lambda: 16 * GIB)
-
-    def observe_limits(**options):
-        runner = load(flat_folder, loaded, **options)
-        seen.clear()
-        with runner.pipeline.vae.decoder.register_forward_pre_hook(
-            lambda *_: seen.append(fractions[-1] * 16 * GIB)
-        ):
-            list(runner.generate_videos(JOBS))
-        assert fractions[-1] == 0.5
-        return set(seen)
-
-    assert observe_limits(max_memory=4 * GIB) == {4 * GIB - memory.CUDA_CONTEXT}
-    assert observe_limits(max_memory=12 * GIB) == {8 * GIB}  # the caller's limit is lower
-    derived = {"max_memory": 4 * GIB}
-    monkeypatch.setattr(
-        memory, "limit_memory_to_device", lambda _, c, *__: c.model_copy(update=derived)
-    )
-    assert observe_limits() == {8 * GIB}
 
 
 def test_both_threads_select_the_gpu_of_the_model(flat_folder, selected):

@@ -16,7 +16,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.execution import get_features, is_available
 from demo_t2v.config.inference import Offload, ResolvedConfig, select_options
 from demo_t2v.core.allocator import keep_freed_memory, stop_keeping_freed_memory
-from demo_t2v.core.devices import free_memory, limit_allocator, resolve_device, select_device
+from demo_t2v.core.devices import free_memory, resolve_device, select_device
 from demo_t2v.core.errors import ModelError, is_out_of_memory
 from demo_t2v.core.precision import disable_tf32
 from demo_t2v.inference.jobs import Job
@@ -45,8 +45,6 @@ class Placement:
     """The index of the current strategy."""
     cpu_components: ComponentInfos = field(default_factory=dict)
     """The sizes of the model's components, if it runs on the CPU."""
-    budget: int | None = None
-    """The `max_memory` that the user has set. A limit that the planner derived is not enforced."""
 
     @classmethod
     def for_model(cls, model: ModelInfo, config: InferenceConfig) -> Self:
@@ -62,14 +60,12 @@ class Placement:
 
     @contextmanager
     def activate(self, dtype: str = "auto") -> Iterator[None]:
-        """Select the model's device in this thread, and enforce the budget inside the block.
+        """Select the model's device in this thread, inside the block.
 
         `dtype` is the option as the user set it. With `float32`, TF32 is off.
         """
         with ExitStack() as stack:
             stack.enter_context(select_device(self.device))
-            if self.budget is not None:
-                stack.enter_context(limit_allocator(self.device, self.budget - memory.CUDA_CONTEXT))
             if dtype == "float32":
                 stack.enter_context(disable_tf32())
             yield

@@ -62,11 +62,6 @@ from demo_t2v.loaders.weight_variants import check_safetensors, list_variant_wei
 from demo_t2v.weights.memory_bounds import count_converted_bytes, count_min_activation_bytes
 from demo_t2v.weights.model import ModelInfo
 
-CUDA_CONTEXT: Final = 512 << 20
-"""The part of `RESERVE` that the GPU's driver allocates outside torch's allocator, in bytes.
-
-The value is an estimate and has not been measured.
-"""
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Memory needed in addition to weights and activations, in bytes, by device type.
 
