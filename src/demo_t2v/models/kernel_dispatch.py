@@ -68,7 +68,7 @@ class Kernels:
         if not self.has_failed:
             self.has_failed = True
             _log.warning(
-                "Continuing with PyTorch's slower kernels, because the fused kernels cannot run "
+                "Continuing with PyTorch's kernels, because the fused kernels cannot run "
                 "on %s (%s). They need Triton, a C compiler and a writable TRITON_CACHE_DIR.",
                 self.device,
                 reason.removesuffix("."),
