@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from demo_t2v.core.devices import is_thread_safe
+from demo_t2v.core.devices import is_thread_safe, set_process_device
 from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.operating_system import (
     IS_FORK_SAFE,
@@ -80,7 +80,8 @@ class Prefetcher:
         numbers = (numbers for numbers, _ in _iter_micro_batches(engine, step, position))
         self._is_last_flags = (last for _, last in _iter_micro_batches(engine, step, position))
         self._batches = _load_batches(self._task, numbers, engine.config.num_workers, self._cleanup)
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="data")
+        # A new thread would otherwise use the first GPU.
+        self._pool = ThreadPoolExecutor(1, "data", set_process_device)
         self._mid_step = False
         self.waited = 0.0
         """Seconds spent waiting for data."""

@@ -6,7 +6,7 @@ import os
 
 import torch
 
-from demo_t2v.core.devices import get_process_device, is_cpu_training
+from demo_t2v.core.devices import get_process_device, is_cpu_training, set_process_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.launch import get_local_rank, get_local_world_size, get_world_size
@@ -67,6 +67,7 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
     """
     check_requirements(config)
     check_engine_options(config)
+    set_process_device()  # accelerate uses the current GPU
     from accelerate import Accelerator
     from accelerate.utils import InitProcessGroupKwargs
 
