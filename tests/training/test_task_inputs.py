@@ -160,7 +160,7 @@ def test_gradient_checkpointing_keeps_the_gradients_of_the_official_recipe(make:
     expected = compute_gradients()
     enable_gradient_checkpointing(task.model)
     torch.testing.assert_close(compute_gradients(), expected)
-    task.objective.text_motion_weight = 0
+    task.objective.weights.clear()
     assert not torch.allclose(compute_gradients(), expected, atol=1e-4)
 
 

@@ -1,15 +1,17 @@
 """The DEMO training objective (arXiv 2410.24219, eq. 10).
 
-`demo_t2v.losses.motion` implements the individual terms, and this module prepares the inputs of
-each term and computes the weighted sum. A term is skipped if its weight is 0. For single-frame
-clips, the video-motion and text-motion terms evaluate to 0.
+`demo_t2v.losses.motion` implements the equations. `LOSS_TERMS` lists the terms that are added to
+the diffusion loss, with the inputs that each one needs. The cached features, the attention maps and
+the checks of the training config all follow from that table.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Flag, auto
 from functools import partial
-from typing import Literal
+from typing import Any, Final, Literal
 
 from diffusers import DDPMScheduler
 from torch import Tensor
@@ -74,89 +76,173 @@ class DenoiserOutput:
     """The motion encoder's [eot] embedding, of shape (B, D)."""
 
 
+class Needs(Flag):
+    """What a loss term needs in addition to the latents, the noise and the prediction."""
+
+    NOTHING = 0
+    VIDEO = auto()
+    """At least two frames. For single frames, the term is 0."""
+    FLOW = auto()
+    """`DenoiserBatch.flow`, which may differ in size from the latents."""
+    IMAGE = auto()
+    """`DenoiserBatch.image`."""
+    ATTENTION_MAPS = auto()
+    """`DenoiserOutput.attention_maps`."""
+    MOTION_STATE = auto()
+    """`DenoiserOutput.motion_state`."""
+
+
+@dataclass(frozen=True)
+class LossInputs:
+    """The tensors of one micro-batch, and the objective that holds the options of the terms."""
+
+    batch: DenoiserBatch
+    noisy: Tensor
+    """The UNet's input, of shape (B, C, F, h, w)."""
+    output: DenoiserOutput
+    objective: Objective
+
+    def find_missing(self, needs: Needs) -> str | None:
+        """Return the name of a field that `needs` asks for, but that is None."""
+        fields = (
+            (Needs.FLOW, "DenoiserBatch.flow", self.batch.flow),
+            (Needs.IMAGE, "DenoiserBatch.image", self.batch.image),
+            (Needs.MOTION_STATE, "DenoiserOutput.motion_state", self.output.motion_state),
+        )
+        return next((name for need, name, value in fields if need in needs and value is None), None)
+
+
+@dataclass(frozen=True)
+class LossTerm:
+    """A weighted term of the objective. It applies only to a model with a motion branch."""
+
+    weight_key: str
+    """The config key of the weight, `NAME_weight`. The term is logged as `NAME`."""
+    compute: Callable[[LossInputs], Tensor]
+    """Returns the unweighted scalar. Samples that the term skips must contribute 0 to its mean, so
+    that the loss of a batch equals the mean loss of its micro-batches."""
+    needs: Needs = Needs.NOTHING
+    in_distillation: bool = False
+    """True if `DistillationTask.loss` computes its own form of the term."""
+
+
+def _compute_video_motion(inputs: LossInputs) -> Tensor:
+    """Compute the video-motion loss (eq. 7 to 9) on either the clean latents or the noise."""
+    batch, objective = inputs.batch, inputs.objective
+    clean, noise = objective.noise_process.recover_latents_and_noise(
+        inputs.output.prediction, inputs.noisy, batch.timesteps
+    )
+    if objective.video_motion_space == "eps":
+        return video_motion_loss(noise, batch.noise, "eps")
+    return video_motion_loss(clean, batch.latents, objective.video_motion_space)
+
+
+def _compute_text_motion(inputs: LossInputs) -> Tensor:
+    """Compute the text-motion loss (eq. 5), batching the calls of RAFT if memory allows."""
+    batch, objective = inputs.batch, inputs.objective
+    assert batch.flow is not None
+    estimator = objective.flow_estimator
+    together = False
+    if objective.has_spare_memory and isinstance(estimator, Raft) and not estimator.large:
+        estimator = partial(estimator, clips=len(batch.flow))
+        together = True
+    return text_motion_loss(
+        inputs.output.attention_maps,
+        estimator,
+        batch.flow,
+        objective.flow_resolution,
+        batch.has_motion_prompt,
+        together,
+    )
+
+
+def _compute_regularization(inputs: LossInputs) -> Tensor:
+    """Compute the regularization loss (eq. 6)."""
+    state, image = inputs.output.motion_state, inputs.batch.image
+    assert state is not None
+    assert image is not None
+    return regularization_loss(state, image, inputs.batch.has_motion_prompt)
+
+
+LOSS_TERMS: Final = (
+    LossTerm("video_motion_weight", _compute_video_motion, Needs.VIDEO, in_distillation=True),
+    LossTerm(
+        "text_motion_weight", _compute_text_motion, Needs.VIDEO | Needs.FLOW | Needs.ATTENTION_MAPS
+    ),
+    LossTerm("regularization_weight", _compute_regularization, Needs.IMAGE | Needs.MOTION_STATE),
+)
+
+
+def list_enabled_terms(config: Any, needs: Needs = Needs.NOTHING) -> list[LossTerm]:
+    """List the terms that have a nonzero weight in a training config and need all of `needs`."""
+    return [term for term in LOSS_TERMS if getattr(config, term.weight_key) and needs in term.needs]
+
+
 class Objective:
-    """The diffusion loss plus the weighted motion losses (eq. 10)."""
+    """The diffusion loss plus the weighted terms of `LOSS_TERMS` (eq. 10)."""
 
     def __init__(
         self,
         scheduler: DDPMScheduler,
         *,
-        video_motion_weight: float = 0.0,
-        text_motion_weight: float = 0.0,
-        regularization_weight: float = 0.0,
         video_motion_space: Literal["x0", "eps"] = "x0",
         min_snr_gamma: float | None = None,
         flow_estimator: FlowEstimator = lucas_kanade,
         flow_resolution: int = 32,
+        **weights: float,
     ) -> None:
         """Initialize the objective. `scheduler` is the noise scheduler used for training.
 
         `flow_estimator` computes the optical flow of the attention maps, after the maps have been
-        upsampled to `flow_resolution`.
+        upsampled to `flow_resolution`. `weights` are named by `LossTerm.weight_key`, and a term
+        without a nonzero weight is skipped.
         """
-        self.video_motion_weight = video_motion_weight
-        self.text_motion_weight = text_motion_weight
-        self.regularization_weight = regularization_weight
+        if unknown := weights.keys() - {term.weight_key for term in LOSS_TERMS}:
+            raise TypeError(f"`LOSS_TERMS` has no term for `{min(unknown)}`.")
+        self.weights = {
+            term: weights[term.weight_key] for term in LOSS_TERMS if weights.get(term.weight_key)
+        }
         self.has_spare_memory = False
         """If True, `raft_small` processes all attention maps together, which needs more VRAM."""
-        self._noise = NoiseProcess(scheduler)
-        self._video_motion_space = video_motion_space
-        self._min_snr_gamma = min_snr_gamma
-        self._flow_estimator = flow_estimator
-        self._flow_resolution = flow_resolution
+        self.noise_process = NoiseProcess(scheduler)
+        self.video_motion_space = video_motion_space
+        self.min_snr_gamma = min_snr_gamma
+        self.flow_estimator = flow_estimator
+        self.flow_resolution = flow_resolution
+
+    @property
+    def needs_attention_maps(self) -> bool:
+        """Whether the UNet must return its attention maps."""
+        return any(Needs.ATTENTION_MAPS in term.needs for term in self.weights)
 
     def __call__(
         self, batch: DenoiserBatch, noisy: Tensor, output: DenoiserOutput
     ) -> tuple[Tensor, dict[str, float]]:
-        """Return the total loss and its unweighted terms for the UNet input `noisy`."""
-        terms = {"diffusion": (1.0, self._diffusion_loss(batch, output.prediction))}
-        zero, is_video = output.prediction.new_zeros(()), output.prediction.shape[2] > 1
-        if self.video_motion_weight:
-            value = self._video_motion_loss(batch, noisy, output.prediction) if is_video else zero
-            terms["video_motion"] = (self.video_motion_weight, value)
-        # Samples without a motion prompt contribute 0 instead of being excluded, so that the loss
-        # of a batch equals the mean loss of its micro-batches.
-        prompted = batch.has_motion_prompt
-        if self.text_motion_weight and batch.flow is not None:
-            value = self._text_motion_loss(output, batch.flow, prompted) if is_video else zero
-            terms["text_motion"] = (self.text_motion_weight, value)
-        elif self.text_motion_weight and is_video:
-            raise _make_missing_input_error("text_motion_weight", "DenoiserBatch.flow")
-        image, state = batch.image, output.motion_state
-        if self.regularization_weight and image is not None and state is not None:
-            value = regularization_loss(state, image, prompted)
-            terms["regularization"] = (self.regularization_weight, value)
-        elif self.regularization_weight and is_video:  # stills have no image embeddings
-            missing = "DenoiserBatch.image" if image is None else "DenoiserOutput.motion_state"
-            raise _make_missing_input_error("regularization_weight", missing)
-        total = sum((weight * value for weight, value in terms.values()), zero)
-        if not is_video:  # another rank may have videos
-            total = attach_to_graph(total, output.attention_maps)
-        return total, {name: value.item() for name, (_, value) in terms.items()}
+        """Return the total loss and its unweighted, detached terms for the UNet input `noisy`."""
+        inputs = LossInputs(batch, noisy, output, self)
+        is_video = output.prediction.shape[2] > 1
+        total = self._compute_diffusion_loss(batch, output.prediction)
+        metrics = {"diffusion": total.item()}
+        for term, weight in self.weights.items():
+            missing = inputs.find_missing(term.needs)
+            if missing and is_video:
+                raise ValueError(
+                    f"`{term.weight_key}` requires `{missing}`. Provide that field, or set the "
+                    "weight to 0."
+                )
+            if missing:  # stills have neither optical flow nor image embeddings
+                continue
+            applies = is_video or Needs.VIDEO not in term.needs
+            value = term.compute(inputs) if applies else total.new_zeros(())
+            total = total + weight * value
+            metrics[term.weight_key.removesuffix("_weight")] = value.item()
+        # Another rank may use the maps that the terms have skipped for this batch.
+        return attach_to_graph(total, output.attention_maps), metrics
 
-    def _diffusion_loss(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:
+    def _compute_diffusion_loss(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:
         """Compute the diffusion loss (eq. 1 and 2) for the scheduler's prediction type."""
-        target = self._noise.get_target(batch.latents, batch.noise, batch.timesteps)
+        target = self.noise_process.get_target(batch.latents, batch.noise, batch.timesteps)
         weights = None
-        if self._min_snr_gamma is not None:
-            weights = self._noise.get_min_snr_weights(batch.timesteps, self._min_snr_gamma)
+        if self.min_snr_gamma is not None:
+            weights = self.noise_process.get_min_snr_weights(batch.timesteps, self.min_snr_gamma)
         return diffusion_loss(prediction, target, weights)
-
-    def _text_motion_loss(self, output: DenoiserOutput, flow: Tensor, prompted: Tensor) -> Tensor:
-        """Compute the text-motion loss (eq. 5), batching the calls of RAFT if memory allows."""
-        maps, estimator, size = output.attention_maps, self._flow_estimator, self._flow_resolution
-        if self.has_spare_memory and isinstance(estimator, Raft) and not estimator.large:
-            batched = partial(estimator, clips=len(output.prediction))
-            return text_motion_loss(maps, batched, flow, size, prompted, together=True)
-        return text_motion_loss(maps, estimator, flow, size, prompted)
-
-    def _video_motion_loss(self, batch: DenoiserBatch, noisy: Tensor, prediction: Tensor) -> Tensor:
-        """Compute the video-motion loss (eq. 7 to 9) on either the clean latents or the noise."""
-        clean, noise = self._noise.recover_latents_and_noise(prediction, noisy, batch.timesteps)
-        if self._video_motion_space == "eps":
-            return video_motion_loss(noise, batch.noise, "eps")
-        return video_motion_loss(clean, batch.latents, self._video_motion_space)
-
-
-def _make_missing_input_error(weight: str, field: str) -> ValueError:
-    return ValueError(f"`{weight}` requires `{field}`. Provide that field, or set the weight to 0.")

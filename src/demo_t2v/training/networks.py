@@ -25,6 +25,7 @@ from demo_t2v.loaders.components import (
 )
 from demo_t2v.loaders.lora.files import find_lora_file
 from demo_t2v.loaders.model_folder import get_component_folder
+from demo_t2v.losses.objective import Needs, list_enabled_terms
 from demo_t2v.models.unet import DemoUNet, get_downsampling_factor
 from demo_t2v.synthetic import DATASET_NAMES
 from demo_t2v.training.config import (
@@ -169,18 +170,18 @@ def _check_motion_losses(config: DenoiserTrainConfig) -> None:
                 f"`frame_interval` ({interval}) is too large: it selects fewer than 2 of the "
                 f"{config.num_frames} frames. Use a smaller interval or set `stills: true`."
             )
-        if config.needs_flow and has_motion_branch(config):
+        if (terms := list_enabled_terms(config, Needs.FLOW)) and has_motion_branch(config):
+            key = terms[0].weight_key
             raise ConfigError(
-                "`text_motion_weight` cannot be combined with `frame_interval`, because the loss "
-                "needs optical flow between consecutive frames. Set `text_motion_weight: 0`, or "
-                "remove `frame_interval`."
+                f"`{key}` cannot be combined with `frame_interval`, because the loss needs optical "
+                f"flow between consecutive frames. Set `{key}: 0`, or remove `frame_interval`."
             )
     if not _uses_single_frames(config) or not has_motion_branch(config):
         return
-    if config.video_motion_weight:
-        raise ConfigError("`video_motion_weight` must be 0 when training on single frames.")
-    if config.text_motion_weight and not config.stills:  # with stills, the loss is skipped
-        raise ConfigError("`text_motion_weight` must be 0 when training on single frames.")
+    for term in list_enabled_terms(config, Needs.VIDEO):
+        is_skipped = config.stills and Needs.FLOW in term.needs
+        if not is_skipped:
+            raise ConfigError(f"`{term.weight_key}` must be 0 when training on single frames.")
 
 
 def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
@@ -218,9 +219,11 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
 def _check_distillation(config: DenoiserTrainConfig, distillation: DistillationOptions) -> None:
     """Raise ConfigError if the teacher is incomplete or an option conflicts with distillation."""
     _require_files("base", config.base, MODEL_INDEX, "content_encoder/config.json")
-    for key in ("text_motion_weight", "regularization_weight"):
-        if getattr(config, key) and has_motion_branch(config):
-            raise ConfigError(f"`{key}` is not supported with distillation. Set it to 0.")
+    for term in list_enabled_terms(config):
+        if not term.in_distillation and has_motion_branch(config):
+            raise ConfigError(
+                f"`{term.weight_key}` is not supported with distillation. Set it to 0."
+            )
     if config.num_inference_steps is None:
         raise ConfigError(
             "Distillation requires `num_inference_steps`. Set it to the number of sampling steps "

@@ -19,6 +19,7 @@ from demo_t2v.loaders.built_in import get_built_in_folder
 from demo_t2v.loaders.lora.demo import require_peft
 from demo_t2v.loaders.sources import is_hub_id, is_official_checkpoint
 from demo_t2v.loaders.training_runs import is_training_output
+from demo_t2v.losses.objective import Needs, list_enabled_terms
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
@@ -109,7 +110,7 @@ def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
     """Return True if the run is known to need RAFT. This may depend on a base model to download."""
     if not isinstance(config, DenoiserTrainConfig) or config.stills:
         return False
-    if config.flow != "raft" or not config.needs_flow:
+    if config.flow != "raft" or not list_enabled_terms(config, Needs.FLOW):
         return False
     if config.base is None or "motion" in config.model:
         return bool(config.model.get("motion", True))

@@ -12,6 +12,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, choose_unused_path
 from demo_t2v.core.shell import join_command
+from demo_t2v.losses.objective import Needs, list_enabled_terms
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
 from demo_t2v.training.export import is_damaged
@@ -124,7 +125,7 @@ def _list_successor_overrides(request: RunRequest, steps: int) -> list[str]:
         values["lora.pretrained"] = final
     else:
         values["base"] = final
-        if config.regularization_weight:  # `final/` lacks the image encoder
+        if list_enabled_terms(config, Needs.IMAGE):  # `final/` lacks the image encoder
             values["clip"] = config.clip
         if config.pretrained_motion_encoder is not None:
             values["pretrained_motion_encoder"] = None

@@ -291,11 +291,6 @@ class DenoiserTrainConfig(TrainConfig):
         datasets = self.train_dataset
         return datasets if isinstance(datasets, tuple) else (datasets,)
 
-    @property
-    def needs_flow(self) -> bool:
-        """Whether a loss that uses the optical flow of the real clips has a nonzero weight."""
-        return self.text_motion_weight > 0
-
     def split_by_dataset(self) -> list[Self]:
         """Return one config per dataset, each pointing to that dataset's feature cache folder."""
         configs = []

@@ -25,7 +25,7 @@ from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.loaders.adapted import write_adapted_index
 from demo_t2v.loaders.lora.demo import write_lora
 from demo_t2v.losses.motion import video_motion_loss
-from demo_t2v.losses.objective import DenoiserBatch
+from demo_t2v.losses.objective import DenoiserBatch, list_enabled_terms
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
@@ -33,8 +33,6 @@ from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.pretrained import add_trainable_lora
 from demo_t2v.weights.checkpoint_pipeline import describe_pipeline
 
-_LOSS_WEIGHTS: Final = ("video_motion_weight",)
-"""The loss weights that `DistillationTask.loss` applies."""
 _UNUSED_KEYS: Final = {
     "timestep_shift": "it trains on the fixed timesteps of the distilled model",
     "video_motion_space": "it always computes the video-motion loss on clean latents",
@@ -250,8 +248,8 @@ def _warn_about_unused_keys(config: DenoiserTrainConfig) -> None:
     """Warn about each key that the config changes, but distillation does not read."""
     changed = config.model_dump(include=set(_UNUSED_KEYS), exclude_defaults=True)
     reasons = {key: _UNUSED_KEYS[key] for key in changed}
-    for key, value in config.model_dump(exclude_unset=True).items():
-        if key.endswith("_weight") and value and key not in _LOSS_WEIGHTS:
-            reasons[key] = "it does not compute this loss"
+    for term in list_enabled_terms(config):
+        if term.weight_key in config.model_fields_set and not term.in_distillation:
+            reasons[term.weight_key] = "it does not compute this loss"
     for key, reason in reasons.items():
         warn_once(f"Distillation ignores `{key}`, because {reason}. Remove this key.")
