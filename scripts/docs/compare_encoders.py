@@ -148,7 +148,7 @@ class ClipTunedEncoderTask(MotionEncoderTask):
         self.before = load_encoder(config.clip / "content_encoder").requires_grad_(False)
         self.encoder.load_state_dict(self.before.state_dict())
 
-    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
         """Add the mean squared drift of the embeddings to the pixel prediction loss."""
         error, figures = super().loss(batch)
         states, before = (

@@ -62,10 +62,10 @@ class TinyTask:
                 inputs[row] = math.nan
         return inputs, inputs.cumsum(1)[:, :2]
 
-    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
         inputs, target = batch
         error = (self.model(inputs) - target).square().mean()
-        return error, {"size": float(len(inputs))}
+        return error, {"size": torch.tensor(len(inputs))}
 
     def export(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)

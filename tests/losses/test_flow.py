@@ -1,9 +1,7 @@
 """Tests for the optical flow estimators on images with a known displacement."""
 
 import importlib.util
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from threading import Barrier
 from unittest import mock
 
 import pytest
@@ -15,6 +13,8 @@ from torch.testing import assert_close
 
 from demo_t2v.losses.motion import text_motion_loss
 from demo_t2v.losses.optical_flow import Raft, lucas_kanade, resize, resize_flow, video_flow, warp
+from helpers.program import PYTHON, ROOT, run
+from helpers.reference_packages import needs_references
 
 
 def texture(x: Tensor, y: Tensor) -> Tensor:
@@ -122,27 +122,28 @@ def test_raft_resizes_its_input_and_rescales_the_final_flow() -> None:
     assert network.weight.grad is None  # frozen
 
 
-def test_concurrent_raft_calls_keep_their_own_correlation_pyramids() -> None:
-    """The calls overlap both in the forward pass and in its recomputation."""
-    both = Barrier(2, timeout=60)
-
-    class StatefulRaft(nn.Module):
-        def forward(self, first: Tensor, second: Tensor) -> list[Tensor]:
-            self.corr_block.corr_pyramid = [first + second]
-            both.wait()
-            return [self.corr_block.corr_pyramid[0][:, :2].square()]
-
-    raft = Raft(network=StatefulRaft())
-    raft.network.corr_block = nn.Module()
-
-    def differentiate(value: float) -> tuple[float, float]:
-        frames = torch.full((1, 1, 128, 128), value, requires_grad=True)
-        flow = raft(frames, torch.zeros_like(frames)).mean()
-        flow.backward()
-        return flow.item(), frames.grad.sum().item()
-
-    with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(differentiate, [1.0, 3.0])) == [(1, 2), (9, 6)]
+@needs_references
+@pytest.mark.slow
+def test_raft_has_the_flow_and_gradients_of_torchvision(tmp_path: Path) -> None:
+    program = """if True:
+        import sys, torch
+        sys.path.insert(0, sys.argv[1])
+        from torchvision.models.optical_flow import raft_large, raft_small
+        from demo_t2v.losses.optical_flow import Raft
+        torch.manual_seed(0)
+        frames = torch.rand(2, 1, 3, 128, 152, requires_grad=True)
+        for build in (raft_small, raft_large):
+            raft = Raft(network=build())
+            flows = raft(*frames), raft.network(*frames)[-1]
+            torch.testing.assert_close(*flows, rtol=1e-4, atol=1e-4)
+            ours, theirs = (torch.autograd.grad(flow.square().sum(), frames)[0] for flow in flows)
+            print(float((ours - theirs).norm() / theirs.norm()))
+    """
+    done = run(
+        tmp_path, "-c", program, ROOT / "tests/helpers/torchvision_on_cpu", command=(PYTHON,)
+    )
+    assert done.returncode == 0, done.stderr
+    assert [float(line) < 1e-3 for line in done.stdout.split()] == [True, True]
 
 
 class ConvRaft(nn.Module):

@@ -11,6 +11,7 @@ import torch
 from PIL import Image
 
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.losses.objective import Needs, list_enabled_terms
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.data.features import list_required_features
 from demo_t2v.training.data.samples import derive_sample_seed
@@ -160,7 +161,7 @@ def test_gradient_checkpointing_keeps_the_gradients_of_the_official_recipe(make:
     expected = compute_gradients()
     enable_gradient_checkpointing(task.model)
     torch.testing.assert_close(compute_gradients(), expected)
-    task.objective.weights.clear()
+    del task.objective.weights[list_enabled_terms(task.config, Needs.ATTENTION_MAPS)[0]]
     assert not torch.allclose(compute_gradients(), expected, atol=1e-4)
 
 

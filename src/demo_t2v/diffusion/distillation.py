@@ -66,7 +66,7 @@ def solve_ode(
 
     The scheduler's timesteps must already be set. Multistep solvers restart with an empty history.
     """
-    scheduler.set_timesteps(scheduler.num_inference_steps, device=latents.device)
+    scheduler.set_timesteps(scheduler.num_inference_steps)
     scheduler.set_begin_index(first_step)
     timesteps = scheduler.timesteps[first_step : first_step + num_steps]
     return denoising_loop(denoise, latents, scheduler, timesteps)

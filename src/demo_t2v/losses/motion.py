@@ -13,6 +13,7 @@ from einops import rearrange
 from torch import Tensor
 from torch.nn import functional as F
 
+from demo_t2v.core.transfers import upload
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
@@ -72,13 +73,10 @@ def text_motion_loss(
         ValueError: If `maps` is empty, or differs from `real_flow` in batch size or frame count.
     """
     if prompted is not None:
-        prompted = prompted.bool()  # integers would act as indices
-        if not prompted.any():
+        fraction, (real_flow, *chosen) = select_samples(prompted, real_flow, *maps)
+        if not fraction:
             return attach_to_graph(real_flow.new_zeros(()), maps)
-        chosen = [attention[prompted] for attention in maps]
-        return prompted.float().mean() * text_motion_loss(
-            chosen, estimator, real_flow[prompted], size, together=together
-        )
+        return fraction * text_motion_loss(chosen, estimator, real_flow, size, together=together)
     by_resolution: dict[tuple[int, ...], list[Tensor]] = {}
     for attention in maps:
         by_resolution.setdefault(attention.shape, []).append(attention)
@@ -107,10 +105,10 @@ def regularization_loss(motion: Tensor, image: Tensor, prompted: Tensor | None =
     """
     _check_shapes("motion embedding", motion, "image embedding", image)
     if prompted is not None:
-        prompted = prompted.bool()  # integers would act as indices
-        if not prompted.any():
+        fraction, (motion, image) = select_samples(prompted, motion, image)
+        if not fraction:
             return motion.new_zeros(())
-        return prompted.float().mean() * regularization_loss(motion[prompted], image[prompted])
+        return fraction * regularization_loss(motion, image)
     return -F.cosine_similarity(motion, image, dim=1).mean()
 
 
@@ -133,6 +131,21 @@ def video_motion_loss(
     if space == "eps":
         differences = [difference.abs() for difference in differences]
     return (differences[0] - differences[1]).square().mean()
+
+
+def select_samples(mask: Tensor, *tensors: Tensor) -> tuple[Tensor, list[Tensor]]:
+    """Return the fraction of samples that `mask` (B,) selects, and those rows of each tensor.
+
+    With a mask on the CPU, this function does not wait for the tensors' device.
+    """
+    if any(tensor.shape[:1] != mask.shape for tensor in tensors):
+        raise ValueError(
+            f"The mask must have one value per sample, but has shape {tuple(mask.shape)} for "
+            f"batch sizes of {sorted({len(tensor) for tensor in tensors})}."
+        )
+    mask = mask.cpu().bool()
+    rows = upload(mask.nonzero().flatten(), tensors[0].device)
+    return mask.float().mean(), [tensor.index_select(0, rows) for tensor in tensors]
 
 
 def attach_to_graph(loss: Tensor, unused: Sequence[Tensor]) -> Tensor:

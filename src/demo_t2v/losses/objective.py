@@ -8,7 +8,7 @@ the checks of the training config all follow from that table.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Flag, auto
 from functools import partial
 from typing import Any, Final, Literal
@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 from diffusers import DDPMScheduler
 from torch import Tensor
 
+from demo_t2v.core.transfers import ON_HOST
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.losses.motion import (
     attach_to_graph,
@@ -39,9 +40,9 @@ class DenoiserBatch:
     """Timesteps of shape (B,)."""
     content_ids: Tensor
     """Token IDs (B, L) of the caption or the unconditional prompt, for the content encoder."""
-    motion_ids: Tensor
+    motion_ids: Tensor = field(metadata=ON_HOST)
     """Token IDs for the motion encoder, of shape (B, L), or (B, F, L) for per-frame prompts."""
-    has_motion_prompt: Tensor
+    has_motion_prompt: Tensor = field(metadata=ON_HOST)
     """Boolean mask (B,) that is False for samples whose motion prompt was dropped."""
     content: Tensor | None = None
     """Content embeddings (B, L, D), if they are cached."""
@@ -217,12 +218,12 @@ class Objective:
 
     def __call__(
         self, batch: DenoiserBatch, noisy: Tensor, output: DenoiserOutput
-    ) -> tuple[Tensor, dict[str, float]]:
+    ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the total loss and its unweighted, detached terms for the UNet input `noisy`."""
         inputs = LossInputs(batch, noisy, output, self)
         is_video = output.prediction.shape[2] > 1
         total = self._compute_diffusion_loss(batch, output.prediction)
-        metrics = {"diffusion": total.item()}
+        metrics = {"diffusion": total.detach()}
         for term, weight in self.weights.items():
             missing = inputs.find_missing(term.needs)
             if missing and is_video:
@@ -235,7 +236,7 @@ class Objective:
             applies = is_video or Needs.VIDEO not in term.needs
             value = term.compute(inputs) if applies else total.new_zeros(())
             total = total + weight * value
-            metrics[term.weight_key.removesuffix("_weight")] = value.item()
+            metrics[term.weight_key.removesuffix("_weight")] = value.detach()
         # Another rank may use the maps that the terms have skipped for this batch.
         return attach_to_graph(total, output.attention_maps), metrics
 

@@ -115,7 +115,7 @@ class MotionTokenTask(SimpleTask):
             has_motion_prompt=torch.ones(len(rows), dtype=torch.bool),
         )
 
-    def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, Tensor]]:
         """Compute the diffusion loss (eq. 2)."""
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
         content = self.content.expand(len(noisy), -1, -1)

@@ -12,6 +12,8 @@ from pathlib import Path
 from traceback import clear_frames
 from typing import Any, Final, Self
 
+from torch import Tensor
+
 from demo_t2v.core.checkpoint_state import TrainState
 from demo_t2v.core.launch import describe_rank, get_world_size
 from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
@@ -105,7 +107,7 @@ class ShutdownHandler:
         clear_frames(error.__traceback__)  # stack frames keep the step's tensors alive
         self._engine.zero_grad()
 
-    def sync_ranks(self, figures: Mapping[str, float]) -> dict[str, float]:
+    def sync_ranks(self, metrics: Mapping[str, Tensor]) -> dict[str, float]:
         """Average the step's metrics across ranks and exchange stop flags (collective).
 
         Call this once per step, so that a signal stops the run after the step in which it arrives.
@@ -113,16 +115,16 @@ class ShutdownHandler:
         self._request.is_deferred = True
         flags = [float(signum == self._request.signum) for signum in SHUTDOWN_SIGNALS]
         means = self._engine.mean_across_ranks(
-            *figures.values(), *flags, float(self.error is not None)
+            *metrics.values(), *flags, float(self.error is not None)
         )
-        *signals, failed = means[len(figures) :]
+        *signals, failed = means[len(metrics) :]
         for signum, fraction in zip(SHUTDOWN_SIGNALS, signals, strict=True):
             if fraction > 0:
                 self.signal = signum
                 self._request.signum = signum
         self.failed = failed > 0
         self.agreed = self.failed or self.signal > 0
-        return dict(zip(figures, means, strict=False))
+        return dict(zip(metrics, means, strict=False))
 
 
 def explain_stop(

@@ -35,10 +35,11 @@ class Task(Protocol):
     def batch(self, numbers: range) -> Any:
         """Build the batch for the given sample indices. The result must be deterministic."""
 
-    def loss(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
-        """Return the scalar loss and the metrics to log.
+    def loss(self, batch: Any) -> tuple[Tensor, dict[str, Tensor]]:
+        """Return the scalar loss and the scalar metrics to log.
 
-        Every rank must return the same metric names.
+        Every rank must return the same metric names. Leave the metrics on their device, because
+        reading one would stall the GPU until the backward pass is queued.
         """
 
     def export(self, folder: Path) -> None:

@@ -60,12 +60,16 @@ def discard_gradients(optimizer: Any, stage: int) -> None:
     optimizer.zero_grad(set_to_none=True)
     if stage < 3:  # stages 1 and 2 would keep accumulating earlier gradients
         optimizer.all_grad_tensors.clear()
+        optimizer._release_preflattened_grad_buffers()
+        optimizer.averaged_gradients.clear()
         optimizer.micro_step_id = -1
         # CPU offloading tracks the gradients per parameter. DeepSpeed 0.19.8 has only one set.
         for kind in ("accumulated", "partition_only", "unpublished"):
             getattr(optimizer, f"_offload_{kind}_param_ids", set()).clear()
         if optimizer.cpu_offload:
             optimizer.reset_cpu_buffers()
+    elif optimizer.offload_optimizer:
+        optimizer.reset_cpu_buffers()
 
 
 def reset_bias_correction(optimizer: Any) -> None:

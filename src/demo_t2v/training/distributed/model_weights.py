@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.transfers import ON_HOST, upload
 
 
 def iter_named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, Tensor]]:
@@ -93,16 +94,21 @@ def materialize_parameters(model: nn.Module) -> None:
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
-    """Move all tensors in a batch to `device`, recursing into containers and dataclasses."""
+    """Move the tensors of a batch to `device`, except for fields that are marked `ON_HOST`."""
+    return map_tensors(lambda tensor: upload(tensor, device), batch)
+
+
+def map_tensors(function: Callable[[Tensor], Tensor], batch: Any) -> Any:
+    """Apply `function` to the tensors in nested containers and dataclasses, skipping `ON_HOST`."""
     if isinstance(batch, Tensor):
-        return batch.to(device, non_blocking=True)
+        return function(batch)
     if isinstance(batch, tuple | list):
-        return type(batch)(to_device(value, device) for value in batch)
+        return type(batch)(map_tensors(function, value) for value in batch)
     if isinstance(batch, dict):
-        return {key: to_device(value, device) for key, value in batch.items()}
+        return {key: map_tensors(function, value) for key, value in batch.items()}
     if is_dataclass(batch) and not isinstance(batch, type):
-        moved = {f.name: to_device(getattr(batch, f.name), device) for f in fields(batch)}
-        return replace(batch, **moved)
+        values = {f.name: getattr(batch, f.name) for f in fields(batch) if f.metadata != ON_HOST}
+        return replace(batch, **map_tensors(function, values))
     return batch
 
 

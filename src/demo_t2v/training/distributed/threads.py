@@ -53,7 +53,7 @@ class ThreadedEngine(Engine):
 
     def accumulate_gradients(
         self, micro_batches: Iterable[tuple[Any, bool]]
-    ) -> Iterator[tuple[Any, dict[str, float]]]:
+    ) -> Iterator[tuple[Any, dict[str, Tensor]]]:
         """Run the micro-batches in groups of one per worker.
 
         The gradients are summed in batch order, so the result does not depend on which worker
@@ -77,12 +77,12 @@ class ThreadedEngine(Engine):
         torch.get_num_threads()  # triggers the lazy initialization, which would undo the next call
         torch.set_num_threads(self._threads // self._workers)
 
-    def _differentiate(self, batch: Any) -> tuple[Iterable[Tensor | None], dict[str, float]]:
+    def _differentiate(self, batch: Any) -> tuple[Iterable[Tensor | None], dict[str, Tensor]]:
         loss, metrics = self.compute_loss(batch)
         gradients = torch.autograd.grad(
             loss / self.config.gradient_accumulation, [*self.parameters.values()], allow_unused=True
         )
-        return gradients, {"loss": loss.item(), **metrics}
+        return gradients, {"loss": loss.detach(), **metrics}
 
     def _add_gradients(self, gradients: Iterable[Tensor | None]) -> None:
         for weight, gradient in zip(self.parameters.values(), gradients, strict=True):

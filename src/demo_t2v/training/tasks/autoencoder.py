@@ -84,9 +84,9 @@ def crop_images(images: Tensor, corners: Tensor, side: int) -> Tensor:
     return cut.permute(0, 3, 1, 2).contiguous(memory_format=torch.channels_last)
 
 
-def mse_to_psnr(error: Tensor) -> float:
+def mse_to_psnr(error: Tensor) -> Tensor:
     """Convert the mean squared error of pixels in [-1, 1] to PSNR in dB."""
-    return float(-10 * torch.log10(error.detach() / 4))  # the peak-to-peak range is 2
+    return -10 * torch.log10(error.detach() / 4)  # the peak-to-peak range is 2
 
 
 class AutoencoderTask(SimpleTask):
@@ -119,13 +119,13 @@ class AutoencoderTask(SimpleTask):
             pixels = _random_crop(pixels, crop, seeds) if crop else pixels
         return pixels.contiguous(memory_format=self.layout)
 
-    def loss(self, batch: Tensor) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
         """Compute the reconstruction MSE plus the weighted KL divergence."""
         posterior = self.model.encode(batch).latent_dist
         reconstruction = self.model.decode(posterior.sample()).sample
         error = F.mse_loss(reconstruction, batch)
         divergence = posterior.kl().mean() / posterior.mean[0].numel()
-        metrics = {"kl": divergence.item(), "psnr": mse_to_psnr(error)}
+        metrics = {"kl": divergence, "psnr": mse_to_psnr(error)}
         return error + self.config.kl_weight * divergence, metrics
 
     @torch.no_grad()

@@ -115,12 +115,12 @@ class ClipTask(SimpleTask):
             )
         return ids
 
-    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
         """Compute CLIP's contrastive loss."""
         ids, pixels = batch
         output = self.model(input_ids=ids, pixel_values=pixels, return_loss=True)
         correct = output.logits_per_image.argmax(1) == torch.arange(len(ids), device=ids.device)
-        return output.loss, {"accuracy": correct.float().mean().item()}
+        return output.loss, {"accuracy": correct.float().mean()}
 
     def export(self, folder: Path) -> None:
         """Save the CLIP model, its text encoder and the tokenizer."""

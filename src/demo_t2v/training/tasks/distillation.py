@@ -11,6 +11,7 @@ from torch import Tensor
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.transfers import upload
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
     distillation_loss,
@@ -24,7 +25,7 @@ from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.loaders.adapted import write_adapted_index
 from demo_t2v.loaders.lora.demo import write_lora
-from demo_t2v.losses.motion import video_motion_loss
+from demo_t2v.losses.motion import select_samples, video_motion_loss
 from demo_t2v.losses.objective import DenoiserBatch, list_enabled_terms
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
@@ -97,7 +98,7 @@ class DistillationTask(DenoiserTask):
         if self.condition.motion_encoder is not None:
             self.condition.motion_encoder.requires_grad_(False)
 
-    def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, Tensor]]:
         """Average the distillation and motion losses over the student's steps.
 
         For samples that start from the real clip, the motion loss compares the predicted clean
@@ -106,16 +107,17 @@ class DistillationTask(DenoiserTask):
         loss is therefore weighted by alpha_bar, which is small at high noise levels.
         """
         batch = self.encode_batch_frames(batch)
-        other, real, strength = self._sample_conditions(len(batch.latents), batch.latents.device)
+        other, real, strength = self._sample_conditions(len(batch.latents))
+        starts_real = upload(real, batch.latents.device)[:, None, None, None, None]
         states = self._encode_prompts(batch, other)
         teacher_fn = self._make_teacher_denoiser(states, strength)
         student_fn = self._make_student_denoiser(states, strength)
         latents, weight = batch.noise, self.config.video_motion_weight
         distillation_losses, motion_losses = [], []
         for step, timestep in enumerate(self.scheduler.timesteps):
-            timesteps = timestep.to(latents.device).expand(len(latents))
+            timesteps = upload(timestep, latents.device).expand(len(latents))
             noised = self.noise_scheduler.add_noise(batch.latents, batch.noise, timesteps)
-            latents = torch.where(real[:, None, None, None, None], noised, latents)
+            latents = torch.where(starts_real, noised, latents)
             prediction = student_fn(latents, timestep).float()
             clean, _ = NoiseProcess(self.scheduler).recover_latents_and_noise(
                 prediction, latents, timesteps
@@ -128,22 +130,20 @@ class DistillationTask(DenoiserTask):
                 target = compute_distillation_target(latents, solution, alpha_bar, alpha_bar_next)
             distillation_losses.append(distillation_loss(clean, target, alpha_bar))
             if weight and real.any() and latents.shape[2] > 1:
-                motion = video_motion_loss(clean[real], batch.latents[real])
-                motion_losses.append(alpha_bar * real.float().mean() * motion)
+                fraction, (predicted, expected) = select_samples(real, clean, batch.latents)
+                motion_losses.append(alpha_bar * fraction * video_motion_loss(predicted, expected))
             latents = self.scheduler.step(prediction.detach(), timestep, latents).prev_sample
         loss = torch.stack(distillation_losses).mean()
-        metrics = {
-            f"step_{step}": value.item() for step, value in enumerate(distillation_losses, start=1)
-        }
-        metrics["distillation"] = loss.item()
+        metrics = {f"step_{step}": value for step, value in enumerate(distillation_losses, start=1)}
+        metrics["distillation"] = loss
         motion_loss = torch.stack(motion_losses).mean() if motion_losses else loss.new_zeros(())
-        return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
+        return loss + weight * motion_loss, metrics | {"video_motion": motion_loss}
 
-    def _sample_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
+    def _sample_conditions(self, count: int) -> tuple[Tensor, Tensor, float]:
         """Randomly choose the training conditions for one batch.
 
         Returns a mask (B,) of the samples that use another clip's motion prompt, a mask (B,) of the
-        samples that start from the real clip, and the motion strength.
+        samples that start from the real clip, and the motion strength. The masks are on the CPU.
         """
         options = self.options
         uniform = torch.rand(count + 1, 2)
@@ -152,7 +152,7 @@ class DistillationTask(DenoiserTask):
         strength, (low, high) = 1.0, options.motion_strength
         if uniform[count, 0] < options.p_motion_strength:
             strength = low + (high - low) * uniform[count, 1].item()
-        return other.to(device), real.to(device), strength
+        return other, real, strength
 
     @torch.no_grad()
     def _encode_prompts(self, batch: DenoiserBatch, other: Tensor) -> TextEmbeddings:

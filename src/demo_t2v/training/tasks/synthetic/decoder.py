@@ -104,7 +104,7 @@ class DecoderTask(SimpleTask):
             first_frame=int(torch.randint(min(INTERVAL, frames), (), generator=generator)),
         )
 
-    def loss(self, batch: NoisyClips) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: NoisyClips) -> tuple[Tensor, dict[str, Tensor]]:
         """Compute the reconstruction loss on a subset of frames, upweighting character pixels."""
         selected = slice(batch.first_frame, None, INTERVAL)
         denoised = (

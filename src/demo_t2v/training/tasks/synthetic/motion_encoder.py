@@ -82,7 +82,7 @@ class MotionEncoderTask(SimpleTask):
             pixels = torch.cat([pixels, _render_backgrounds(clips, side)], dim=1)
         return ids[:, :longest], pixels
 
-    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
         """Compute the mean squared error of the predicted pixels."""
         ids, pixels = batch
         rows = torch.arange(len(ids), device=ids.device)

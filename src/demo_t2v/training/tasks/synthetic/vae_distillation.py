@@ -149,7 +149,7 @@ class VaeDistillationTask(SimpleTask):
         clipped: list[int] = np.clip(corner, 0, latents - window).astype(int).tolist()
         return clipped
 
-    def loss(self, batch: FramePairs) -> tuple[Tensor, dict[str, float]]:
+    def loss(self, batch: FramePairs) -> tuple[Tensor, dict[str, Tensor]]:
         """Compute the encoder's latent loss or the decoder's reconstruction loss."""
         mean, logvar = self._compute_target_latents(batch.taught)
         if self.config.train == "encoder":
@@ -158,7 +158,7 @@ class VaeDistillationTask(SimpleTask):
             scale = self.model.config.scaling_factor
             error = F.mse_loss(posterior.mean * scale, mean * scale)
             logvar_error = F.mse_loss(posterior.logvar, logvar)
-            metrics = {"latent_error": error.item(), "logvar_error": logvar_error.item()}
+            metrics = {"latent_error": error, "logvar_error": logvar_error}
             return error + LOGVAR_WEIGHT * logvar_error, metrics
         reconstruction = self.model.decode(self._add_noise_and_crop(mean, batch)).sample
         error = (reconstruction - batch.large).float().square()
