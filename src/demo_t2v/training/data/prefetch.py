@@ -1,7 +1,7 @@
 """Load the next micro-batch in the background while the model is training.
 
 A background thread either builds the micro-batches itself or collects them from `num_workers`
-worker processes.
+worker processes. On CUDA, the thread also uploads them.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from demo_t2v.core.operating_system import (
     unblock_shutdown_signals,
 )
 from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.training.data.loader_stream import LoaderStream
 from demo_t2v.training.data.samples import OrderedSamples
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.task import Task
@@ -80,8 +81,8 @@ class Prefetcher:
         numbers = (numbers for numbers, _ in _iter_micro_batches(engine, step, position))
         self._is_last_flags = (last for _, last in _iter_micro_batches(engine, step, position))
         self._batches = _load_batches(self._task, numbers, engine.config.num_workers, self._cleanup)
-        # A new thread would otherwise use the first GPU.
-        self._pool = ThreadPoolExecutor(1, "data", set_process_device)
+        self._stream = LoaderStream(engine.device) if engine.device.type == "cuda" else None
+        self._pool = ThreadPoolExecutor(1, "data", self._init_thread)
         self._mid_step = False
         self.waited = 0.0
         """Seconds spent waiting for data."""
@@ -120,7 +121,12 @@ class Prefetcher:
         self.waited += time.monotonic() - start
         self._next = self._load_ahead()
         self._mid_step, self.data_state = not last, data_state
-        return batch
+        return self._stream.receive(batch) if self._stream else batch
+
+    def _init_thread(self) -> None:
+        set_process_device()  # a new thread would otherwise use the first GPU
+        if self._stream:
+            self._stream.activate()
 
     def _load_ahead(self) -> Future[tuple[Any, bool, dict[str, Any]]] | None:
         return None if self._is_serial else self._pool.submit(self._load_next)
@@ -135,6 +141,8 @@ class Prefetcher:
     def _load_next(self) -> tuple[Any, bool, dict[str, Any]]:
         """Load a micro-batch and return it with its `is_last` flag and the data source's state."""
         batch = next(self._batches, None)  # None after the last step
+        if self._stream:
+            batch = self._stream.upload(batch)
         last = next(self._is_last_flags, True)
         return batch, last, self._task.samples.state_dict() if self._task.samples else {}
 
