@@ -2,14 +2,15 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, make_optimizer
-from helpers.tiny_task import TinyTask
-from helpers.tiny_training import config
+from helpers.tiny_task import TinyTask, run
+from helpers.tiny_training import config, curve
 
 NAMES = [*ELEMENTWISE_OPTIMIZERS, "muon"]
 CHANGES = [("lr", 0.02), ("weight_decay", 0.5), ("eps", 0.1)]
@@ -61,6 +62,36 @@ def test_counters_are_restored_to_the_device_that_the_optimizer_needs(
     weight = engine.parameters["0.bias"] = task.model[0].bias.to("meta")
     engine.load_optimizer({f"0.bias.{counter}": torch.tensor(2.0)})
     assert engine.optimizer.state[weight][counter].device.type == device
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_cuda", "is_offloaded", "is_fused"),
+    [
+        ({}, True, False, True),
+        ({}, False, False, False),
+        ({}, True, True, False),
+        ({"optimizer_args": {"fused": False}}, True, False, False),
+        ({"optimizer_args": {"foreach": True}}, True, False, False),
+        ({"optimizer": "sgd"}, True, False, False),
+    ],
+)
+def test_adamw_is_fused_on_cuda_unless_the_config_chooses(
+    keys: dict[str, Any], is_cuda: bool, is_offloaded: bool, is_fused: bool
+) -> None:
+    task = TinyTask(config(Path(), **keys))
+    with patch.object(torch.nn.Parameter, "is_cuda", is_cuda):
+        optimizer = make_optimizer(task.model, task.parameter_groups(), task.config, is_offloaded)
+    assert bool(optimizer.defaults["fused"]) == is_fused
+
+
+@pytest.mark.parametrize("starts_fused", [False, True])
+def test_run_resumes_with_the_other_adamw_kernel(tmp_path: Path, starts_fused: bool) -> None:
+    expected = curve(run(config(tmp_path / "whole", lr_schedule="constant")))
+    records = []
+    for steps, fused in ((4, starts_fused), (8, not starts_fused)):
+        with patch("demo_t2v.training.optimizers._prefers_fused", return_value=fused):
+            records += run(config(tmp_path, lr_schedule="constant", num_steps=steps))
+    assert curve(records) == {step: pytest.approx(expected[step], rel=1e-4) for step in expected}
 
 
 def test_each_name_selects_a_different_optimizer() -> None:

@@ -109,12 +109,15 @@ def check_optimizer(config: TrainConfig) -> None:
 
 
 def make_optimizer(
-    model: nn.Module, groups: list[dict[str, Any]], config: TrainConfig
+    model: nn.Module, groups: list[dict[str, Any]], config: TrainConfig, is_offloaded: bool = False
 ) -> torch.optim.Optimizer:
     """Create the configured optimizer.
 
     If Muon is selected, embeddings, norms and biases are still trained with AdamW. In bf16
     training, Muon's orthogonalization also runs in bf16.
+
+    AdamW is fused on CUDA, unless the optimizer `is_offloaded` or `optimizer_args` selects an
+    implementation.
 
     For the 8-bit AdamW optimizer, see arXiv 2110.02861.
     """
@@ -126,6 +129,8 @@ def make_optimizer(
             optimizer_class = bitsandbytes.optim.AdamW8bit
         accepted = signature(optimizer_class).parameters
         shared = {key: getattr(config, key) for key in SHARED_ARGUMENTS if key in accepted}
+        if not is_offloaded and _prefers_fused(groups, config):
+            shared["fused"] = True
         optimizer: torch.optim.Optimizer = optimizer_class(
             groups, **shared, **config.optimizer_args
         )
@@ -141,6 +146,21 @@ def make_optimizer(
             split.append(group | {"params": chosen, "matrices": matrices})
     precision = torch.bfloat16 if config.mixed_precision == "bf16" else torch.float32
     return Muon(split, config.lr, config.weight_decay, config.betas, config.eps, precision)
+
+
+def _prefers_fused(groups: list[dict[str, Any]], config: TrainConfig) -> bool:
+    is_chosen = config.optimizer_args.keys() & {"fused", "foreach", "differentiable"}
+    on_cuda = all(weight.is_cuda for group in groups for weight in group["params"])
+    return config.optimizer == "adamw" and on_cuda and not is_chosen
+
+
+def place_step_counters(optimizer: torch.optim.Optimizer) -> None:
+    """Move loaded counters to where this optimizer needs them, whichever one has saved them."""
+    on_device = optimizer.defaults.get("fused") or optimizer.defaults.get("capturable")
+    for weight, state in optimizer.state.items():
+        for key in ("step", "mu_product"):
+            if isinstance(state.get(key), Tensor):
+                state[key] = state[key].to(weight.device if on_device else "cpu")
 
 
 def make_ema(weights: Mapping[str, Tensor], config: TrainConfig) -> EMAModel | None:
