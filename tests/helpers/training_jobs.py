@@ -13,7 +13,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
@@ -47,6 +47,8 @@ class Job:
     """A step, a rank, and that rank's file size limit while the step's checkpoint is written."""
     failed_rename: int | None = None
     """A step whose checkpoint cannot be moved to its final name."""
+    kinds: tuple[str, ...] = ()
+    """What each sample of a denoiser becomes: "video", "unprompted" or "still"."""
 
     def read_outcomes(self) -> list[dict[str, Any]]:
         """Return the records, warnings and error of each rank."""
@@ -70,6 +72,20 @@ class StreamTask(TinyTask):
     def loss(self, batch: Any) -> Any:
         loss, metrics = super().loss(batch)
         return loss / 64, metrics
+
+
+def impose_kinds(task: Any, kinds: tuple[str, ...]) -> None:
+    """Make a denoiser task change each micro-batch of one sample as `Job.kinds` says."""
+    build = task.batch
+
+    def build_changed(numbers: range) -> Any:
+        batch, kind = build(numbers), kinds[numbers[0]]
+        if kind == "still":
+            latents, noise = batch.latents[:, :, :1], batch.noise[:, :, :1]
+            batch = replace(batch, latents=latents, noise=noise, flow=batch.flow[:, :0])
+        return replace(batch, has_motion_prompt=torch.tensor([kind != "unprompted"]))
+
+    task.batch = build_changed
 
 
 def launch_jobs(folder: Path, jobs: list[Job], processes: int) -> None:
@@ -133,6 +149,8 @@ def run_job(job: Job) -> dict[str, Any]:
         torch.distributed.barrier()
     before = hash_files(config.log_dir / "checkpoints") if get_rank() == 0 else {}
     task = StreamTask(config) if isinstance(config, TinyConfig) else prepared_task(config)
+    if job.kinds:
+        impose_kinds(task, job.kinds)
     log = BufferingHandler(capacity=1000)
     # Another test may be compiling an operator at the same time.
     log.addFilter(lambda record: "Waiting for another build" not in record.getMessage())

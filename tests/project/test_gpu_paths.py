@@ -136,15 +136,20 @@ def test_collective_timeout_allows_for_long_previews(tmp_path: Path) -> None:
 
 
 def test_text_motion_loss_has_the_cpu_gradient_without_faulty_kernels(tmp_path: Path) -> None:
-    """MPS lacks one backward kernel, and another is wrong on CUDA for channels-last inputs."""
+    """MPS lacks one backward kernel, and another is wrong on CUDA for channels-last inputs.
+
+    CUDA's antialiasing also cannot shrink large frames in one step.
+    """
     program = """if True:
         import sys, torch
         sys.path.insert(0, sys.argv[1])
         import fake_gpu
         from demo_t2v.losses.motion import text_motion_loss
-        from demo_t2v.losses.optical_flow import lucas_kanade
+        from demo_t2v.losses.optical_flow import lucas_kanade, resize
         def checked(op, *args, compute=fake_gpu.compute, **kwargs):
             assert "_aa_backward" not in op.name()
+            if "_aa" in op.name():
+                assert max(old / new for old, new in zip(args[0].shape[2:], args[1])) < 90
             assert "avg_pool2d_backward" not in op.name() or args[1].is_contiguous()
             return compute(op, *args, **kwargs)
         fake_gpu.compute = checked
@@ -157,6 +162,9 @@ def test_text_motion_loss_has_the_cpu_gradient_without_faulty_kernels(tmp_path: 
             attention = maps.clone().to(device).requires_grad_()
             text_motion_loss([attention], lucas_kanade, flow.to(device)).backward()
             gradients.append(attention.grad.cpu())
+        large = torch.rand(1, 1, 1024, 1024)
+        shrunk = resize(large.to(fake_gpu.KIND), (8, 8)).cpu()
+        torch.testing.assert_close(shrunk, resize(large, (8, 8)))
         print(float((gradients[1] - gradients[0]).norm() / gradients[0].norm()))
     """
     done = run(tmp_path, "-c", program, ROOT / "scripts/gpu", command=(PYTHON,))

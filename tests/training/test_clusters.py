@@ -241,7 +241,7 @@ def test_ranks_that_find_different_checkpoints_do_not_train(tmp_path):
 
 
 def test_skipped_backward_pass_frees_the_activations(tmp_path, monkeypatch):
-    """The DeepSpeed engine skips the backward pass of a loss that is not finite."""
+    """The backward pass frees only the parts of the graph that it reaches."""
     settings = config(tmp_path)
     engine = engines.make_engine(TinyTask(settings), settings)
     engine.wrap()

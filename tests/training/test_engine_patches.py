@@ -62,10 +62,10 @@ def make_engine(process_group, monkeypatch):  # noqa: ARG001
         engine.destroy()
 
 
-def accumulate(engine, gradient, is_last=True):
+def accumulate(engine, gradient, is_last=True, should_step=True):
     engine.set_gradient_accumulation_boundary(is_last)
     engine.backward(engine(torch.full((1, 1), gradient, dtype=engine.module.weight.dtype)).sum())
-    if is_last:
+    if is_last and should_step:
         engine.step()
 
 
@@ -92,9 +92,23 @@ def test_scalar_parameter_is_broadcast(make_engine, stage):
 
 @all_stages
 @pytest.mark.parametrize("offload", ["none", "cpu"])
-def test_discarded_gradients_do_not_reach_the_next_step(make_engine, stage, offload):
-    engine = make_engine(stage, offload=offload, gradient_accumulation_steps=2)
-    accumulate(engine, 100, is_last=False)
+@pytest.mark.parametrize("is_complete", [False, True])
+@pytest.mark.parametrize(
+    "precision",
+    [
+        {},
+        {"fp16": {"enabled": True, "loss_scale": 1}},
+        {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}},
+    ],
+    ids=["fp32", "fp16", "bf16"],
+)
+def test_discarded_gradients_do_not_reach_the_next_step(
+    make_engine, stage, offload, is_complete, precision
+):
+    engine = make_engine(stage, offload=offload, gradient_accumulation_steps=2, **precision)
+    accumulate(engine, torch.nan, is_last=False)
+    if is_complete:
+        accumulate(engine, torch.nan, should_step=False)
     patches.discard_gradients(engine.optimizer, stage)
     accumulate(engine, 2, is_last=False)
     accumulate(engine, 4)

@@ -9,10 +9,13 @@ from demo_t2v.config import load
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.tasks import distillation
+from demo_t2v.training.trainer import train
+from helpers.datasets import configure
 from helpers.numbered_videos import picture, write_numbered
 from helpers.stages import prepared_task
+from helpers.systems import needs_deepspeed, needs_launcher
 from helpers.tiny_training import SMALL_BUCKET, zero
-from helpers.training_jobs import Job, launch_jobs
+from helpers.training_jobs import Job, impose_kinds, launch_jobs
 
 
 @pytest.mark.parametrize(("frames", "is_prompted"), [(2, False), (1, True)])
@@ -62,3 +65,43 @@ def test_zero3_validates_a_photo_next_to_a_video(tmp_path, flat_folder):
     job = Job(make_config(tmp_path, flat_folder, [*overrides, f"deepspeed_config={file}"]))
     launch_jobs(tmp_path, [job], processes=2)
     assert "validation_loss" in job.read_outcomes()[0]["records"][0]
+
+
+KINDS = (
+    *("unprompted", "video"),
+    *("video", "still"),
+    *("still", "still"),
+    *("unprompted", "unprompted"),
+    *("still", "unprompted"),
+)
+"""The samples of ranks 0 and 1 in five steps."""
+
+
+@needs_deepspeed
+@needs_launcher
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "engines",
+    [("ddp", "zero3"), pytest.param(("fsdp", "zero2"), marks=pytest.mark.extended)],
+    ids="-".join,
+)
+def test_ranks_with_stills_or_without_motion_prompts_match_one_process(world, tmp_path, engines):
+    def configure_run(name, *overrides):
+        folder = tmp_path / name
+        folder.mkdir()
+        if name.startswith("zero"):
+            file = zero(folder, zero_optimization={"stage": int(name[-1]), **SMALL_BUCKET})
+            overrides += (f"deepspeed_config={file}",)
+        shared = "num_steps=5 num_frames=2 latents=null ema_decay=null model.dropout=0 lr=1e-5"
+        return configure(world, folder, "sprites", *shared.split(), *overrides)
+
+    jobs = [Job(configure_run(name, f"fsdp={name == 'fsdp'}"), kinds=KINDS) for name in engines]
+    launch_jobs(tmp_path, jobs, processes=2)
+    task = prepared_task(configure_run("alone", "gradient_accumulation=2"))
+    impose_kinds(task, KINDS)
+    expected = list(train(task, task.config))
+    assert [bool(record["text_motion"]) for record in expected] == [True, True, False, False, False]
+    for job in jobs:
+        for record, alone in zip(job.read_outcomes()[0]["records"], expected, strict=True):
+            for name in ("skipped", "diffusion", "video_motion", "text_motion", "regularization"):
+                assert record[name] == pytest.approx(alone[name], abs=1e-2), (job.config, name)
