@@ -230,7 +230,7 @@ def test_text_motion_has_gradients_for_samples_with_a_motion_prompt(batch: Denoi
     maps = tuple(torch.rand(2, 8, 8, 4, requires_grad=True) for _ in range(2))
     loss, terms = objective(text_motion_weight=0.1)(batch, noisy, DenoiserOutput(velocity, maps))
     assert -1 <= terms["text_motion"] <= 1
-    assert loss.item() == pytest.approx(0.1 * terms["text_motion"], abs=1e-6)
+    assert loss.item() == pytest.approx(0.1 * terms["text_motion"].item(), abs=1e-6)
     loss.backward()
     for attention in maps:
         assert (attention.grad[0] == 0).all()

@@ -91,7 +91,7 @@ def test_video_motion_space_defaults_to_match_the_prediction_type(
     for given in ((), (f"video_motion_space={space}",)):
         torch.manual_seed(0)
         task = prepared_task(load(stages, DENOISER, "space", *args, *losses, *given))
-        terms.append(task.loss(task.batch(range(2)))[1]["video_motion"])
+        terms.append(task.loss(task.batch(range(2)))[1]["video_motion"].item())
     assert terms[0] == pytest.approx(terms[1], rel=1e-5)
     other = "x0" if space == "eps" else "eps"
     torch.manual_seed(0)
@@ -245,7 +245,7 @@ def test_only_motion_losses_with_a_weight_are_computed(stages: Path) -> None:
     loss, figures = task.loss(task.batch(range(2)))
     assert figures.keys() == {"diffusion", "video_motion", "regularization"}
     total = figures["diffusion"] + 0.3 * figures["video_motion"] + 0.7 * figures["regularization"]
-    assert loss.item() == pytest.approx(total, rel=1e-5)
+    assert loss.item() == pytest.approx(total.item(), rel=1e-5)
     base = prepared_task(load(stages, DENOISER, "base"))
     assert base.loss(base.batch(range(2)))[1].keys() == {"diffusion"}
 

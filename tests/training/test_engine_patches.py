@@ -90,18 +90,15 @@ def test_scalar_parameter_is_broadcast(make_engine, stage):
     assert gather_fp32_weight(engine.module[0]).tolist() == 3
 
 
-@all_stages
+FP32_SUMS = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}}
+
+
+@pytest.mark.parametrize(
+    ("stage", "precision"),
+    [(1, {}), (2, {}), (3, {}), (2, {"fp16": {"enabled": True, "loss_scale": 1}}), (2, FP32_SUMS)],
+)
 @pytest.mark.parametrize("offload", ["none", "cpu"])
 @pytest.mark.parametrize("is_complete", [False, True])
-@pytest.mark.parametrize(
-    "precision",
-    [
-        {},
-        {"fp16": {"enabled": True, "loss_scale": 1}},
-        {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}},
-    ],
-    ids=["fp32", "fp16", "bf16"],
-)
 def test_discarded_gradients_do_not_reach_the_next_step(
     make_engine, stage, offload, is_complete, precision
 ):

@@ -179,7 +179,7 @@ def test_text_motion_loss_works_with_rendered_latents() -> None:
     loss, metrics = task.loss(batch)
     assert metrics["text_motion"] != 0
     expected = metrics["diffusion"] + 0.1 * metrics["video_motion"] + 0.01 * metrics["text_motion"]
-    assert loss.item() == pytest.approx(expected, rel=1e-5)
+    assert loss.item() == pytest.approx(expected.item(), rel=1e-5)
     with pytest.raises(ConfigError, match="Set `regularization_weight: 0`"):
         make_task(tiny_recipe("regularization_weight=0.1"))
 
