@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 ONE_WAIT = {"base.py: mean_across_ranks": 1}
 SHARED = {"num_steps": 3, "log_interval": 3, "num_frames": 2, "gradient_checkpointing": True}
 RECIPE = {"batch_size": 4, "gradient_accumulation": 2, "freeze_unet": True, "latents": None}
-RECIPE |= {"sample_latents": True, "p_zero_motion": 0.5}
+RECIPE |= {"sample_latents": True, "p_zero_motion": 0.5, "flow_resolution": 8}
 
 
 def count_waits(world, folder, runs, *python_path):
