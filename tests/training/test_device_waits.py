@@ -40,12 +40,14 @@ def count_waits(world, folder, runs, *python_path):
     return {name: threads["training"] for name, threads in waits.items()}
 
 
-def test_recipe_and_lora_wait_once_per_step(world, flat_folder, tmp_path):
+def test_recipe_lora_and_distillation_wait_once_per_step(world, flat_folder, tmp_path):
     lora = dict.fromkeys(("base", "autoencoder", "clip"), str(flat_folder))
     lora |= {"model": {}, "lora": {"target": "all"}, "mixed_precision": "fp16"}
     lora |= {"text_motion_weight": 0, "regularization_weight": 0}
-    waits = count_waits(world, tmp_path, {"recipe": RECIPE, "lora": lora})
-    assert waits == {"recipe": ONE_WAIT, "lora": ONE_WAIT}
+    distillation = lora | {"lora": None, "mixed_precision": "no", "guidance_scale": 1}
+    distillation |= {"num_inference_steps": 1, "distillation": {"solver_steps": 1, "p_real": 1}}
+    runs = {"recipe": RECIPE, "lora": lora, "distillation": distillation}
+    assert count_waits(world, tmp_path, runs) == dict.fromkeys(runs, ONE_WAIT)
 
 
 @needs_references

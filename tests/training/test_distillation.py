@@ -30,6 +30,7 @@ from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.loaders.base_model import read_base_model
 from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.loaders.lora.demo import merge_lora
+from demo_t2v.losses import objective
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks import make_task
@@ -268,15 +269,16 @@ def test_invalid_configs_are_rejected(stages: Path, word: str, message: str) -> 
     assert not (stages / "refused").exists()
 
 
-def test_losses_that_distillation_lacks_are_named(stages: Path, caplog) -> None:
+def test_losses_that_distillation_lacks_are_named(stages: Path, monkeypatch) -> None:
     class WithNewLosses(DenoiserTrainConfig):
         color_weight: float = 0.0
         edge_weight: float = 0.0
 
     config = student_stage(stages, "new-loss", "video_motion_weight=0.5", "text_motion_weight=0")
-    prepared_task(WithNewLosses(**dict(config), color_weight=0.1))
-    (warning,) = [message for message in caplog.messages if "ignores" in message]
-    assert "`color_weight`" in warning
+    terms = [objective.LossTerm(key, None) for key in ("color_weight", "edge_weight")]
+    monkeypatch.setattr(objective, "LOSS_TERMS", (*objective.LOSS_TERMS, *terms))
+    with pytest.raises(ConfigError, match="`color_weight` is not supported with distillation"):
+        prepared_task(WithNewLosses(**dict(config), color_weight=0.1))
 
 
 @pytest.mark.slow

@@ -21,7 +21,6 @@ from diffusers import DDIMScheduler
 from torch import Tensor
 
 from demo_t2v.diffusion.guidance import Denoiser
-from demo_t2v.diffusion.sampling import denoising_loop
 
 
 def make_distilled_scheduler(
@@ -68,8 +67,11 @@ def solve_ode(
     """
     scheduler.set_timesteps(scheduler.num_inference_steps)
     scheduler.set_begin_index(first_step)
-    timesteps = scheduler.timesteps[first_step : first_step + num_steps]
-    return denoising_loop(denoise, latents, scheduler, timesteps)
+    # `denoising_loop` would wait for the device after each step.
+    for timestep in scheduler.timesteps[first_step : first_step + num_steps]:
+        prediction = denoise(scheduler.scale_model_input(latents, timestep), timestep)
+        latents = scheduler.step(prediction, timestep, latents).prev_sample
+    return latents
 
 
 def compute_distillation_target(

@@ -118,7 +118,7 @@ class DistillationTask(DenoiserTask):
             timesteps = upload(timestep, latents.device).expand(len(latents))
             noised = self.noise_scheduler.add_noise(batch.latents, batch.noise, timesteps)
             latents = torch.where(starts_real, noised, latents)
-            prediction = student_fn(latents, timestep).float()
+            prediction = student_fn(latents, timesteps).float()
             clean, _ = NoiseProcess(self.scheduler).recover_latents_and_noise(
                 prediction, latents, timesteps
             )
