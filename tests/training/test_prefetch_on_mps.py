@@ -20,7 +20,7 @@ def make_engine(device, load):
 
 
 @pytest.mark.parametrize("steps", [0, 2])
-@pytest.mark.parametrize(("device", "ahead"), [("cpu", 1), ("cuda", 1), ("mps", 0)])
+@pytest.mark.parametrize(("device", "ahead"), [("cpu", 1), ("xpu", 1), ("mps", 0)])
 def test_only_thread_safe_devices_load_ahead(device, ahead, steps):
     loaded = []
 
