@@ -93,9 +93,9 @@ def materialize_parameters(model: nn.Module) -> None:
             module.register_parameter(name, replacements[id(weight)])
 
 
-def to_device(batch: Any, device: torch.device) -> Any:
+def to_device(batch: Any, device: torch.device | str) -> Any:
     """Move the tensors of a batch to `device`, except for fields that are marked `ON_HOST`."""
-    return map_tensors(lambda tensor: upload(tensor, device), batch)
+    return map_tensors(lambda tensor: upload(tensor, torch.device(device)), batch)
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], batch: Any) -> Any:
