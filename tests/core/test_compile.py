@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -16,6 +17,7 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.compiler import (
     check_compiler,
+    keep_recompile_limit,
     warn_about_build_locks,
     warn_about_deepspeed_builds,
 )
@@ -194,3 +196,17 @@ def test_space_in_the_environment_is_named_before_a_build(
     monkeypatch.setattr("torch.utils.cpp_extension.TORCH_LIB_PATH", folder)
     warn_about_deepspeed_builds("cuda:0", cpu_adam=builds)
     assert (f"{folder} contains a space" in caplog.text) == warns
+
+
+def test_recompile_limit_reaches_other_threads() -> None:
+    layer = torch.nn.Identity()
+    keep_recompile_limit(layer)
+    keep_recompile_limit(layer)
+    assert len(layer._forward_pre_hooks) == 1
+
+    def call() -> int:
+        layer(torch.zeros(1))
+        return torch.compiler.config.recompile_limit
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(call).result() >= 64
