@@ -150,7 +150,7 @@ def select_samples(mask: Tensor, *tensors: Tensor) -> tuple[Tensor, list[Tensor]
 
 def attach_to_graph(loss: Tensor, unused: Sequence[Tensor]) -> Tensor:
     """Give `unused` zero gradients, because ZeRO-3 needs the same backward pass on every rank."""
-    return sum((tensor[:0].sum(dtype=loss.dtype) for tensor in unused), loss)
+    return sum((tensor[:0].sum().to(loss.dtype) for tensor in unused), loss)
 
 
 def _estimate_flows(estimator: FlowEstimator, videos: list[Tensor], together: bool) -> list[Tensor]:
