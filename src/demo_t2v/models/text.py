@@ -18,6 +18,7 @@ from torch import Tensor
 from transformers import CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.core.messages import quote_value, truncate_text
+from demo_t2v.core.transfers import upload
 
 logger = logging.getLogger(__name__)
 _TRUNCATION_MESSAGE: Final = "Truncated a prompt longer than %d tokens. Dropped text: %s"
@@ -249,11 +250,12 @@ class TextConditioner:
     def encode_motion_ids(self, ids: Tensor) -> Tensor:
         """Encode IDs (B, L) from `tokenize_motion` into motion embeddings (B, L, D)."""
         assert self.motion_encoder is not None
-        ids = ids.to(self.device or self.motion_encoder.device)
         size = self.motion_encoder.config.vocab_size
-        learned = ids >= size
-        if not learned.any():
+        has_learned = bool((ids >= size).any())  # before the upload, so as not to wait for a GPU
+        ids = upload(ids, torch.device(self.device or self.motion_encoder.device))
+        if not has_learned:
             return encode_penultimate_hidden_states(self.motion_encoder, ids)
+        learned = ids >= size
         rows = torch.cat(list(self.motion_words.values())).to(ids.device)[(ids - size).clamp(min=0)]
 
         def insert_learned_embeddings(_module: Any, _inputs: Any, embedded: Tensor) -> Tensor:
