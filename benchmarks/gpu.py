@@ -1,7 +1,8 @@
 """Compare generation and training on one NVIDIA GPU with diffusers and the official code.
 
     python benchmarks/gpu.py --official ../DEMO-official
-    python benchmarks/gpu.py --part generation --sides demo demo-unfused
+    python benchmarks/gpu.py --official ../DEMO-official --part training
+    python benchmarks/gpu.py --sides demo demo-unfused
     python benchmarks/gpu.py --cpu          # small models, which only check the benchmark itself
 
 The models have the official sizes and random weights, so nothing is downloaded. Each side runs in
@@ -40,7 +41,11 @@ def build_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawTextHelpFormatter,
     )
     parser.add_argument("--official", metavar="CLONE", help="A clone of the official code.")
-    parser.add_argument("--part", choices=PARTS, help="Run only this part. Default: both.")
+    parser.add_argument(
+        "--part",
+        choices=PARTS,
+        help="The part to run. Default: generation, or the parts of --sides.",
+    )
     parser.add_argument(
         "--sides",
         nargs="+",
@@ -76,7 +81,8 @@ def check_arguments(parser: argparse.ArgumentParser, args: argparse.Namespace) -
 
 
 def select_sides(args: argparse.Namespace) -> list[Side]:
-    in_part = [side for side in SIDES if args.part in (None, side.part)]
+    part = args.part or (None if args.sides else "generation")
+    in_part = [side for side in SIDES if part in (None, side.part)]
     return [side for side in in_part if args.sides is None or side.name in args.sides]
 
 

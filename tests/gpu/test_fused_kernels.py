@@ -16,6 +16,7 @@ import pytest
 import torch
 from diffusers import AutoencoderKL
 from diffusers.models.attention_dispatch import attention_backend
+from diffusers.models.resnet import ResnetBlock2D
 from peft import LoraConfig
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
@@ -54,13 +55,18 @@ def build_pipeline(levels):
     return changed(make_tiny_pipeline(), unet=randomize(unet), vae=randomize(vae), **options)
 
 
+@pytest.fixture(autouse=True)
+def _needs_ampere(request):
+    is_on_gpu = request.node.get_closest_marker("gpu")
+    if is_on_gpu and not fused_kernels.is_supported(torch.device("cuda"), torch.float16):
+        pytest.skip("The fused kernels need an NVIDIA GPU from Ampere on.")
+
+
 @pytest.fixture
 def seen(device, monkeypatch):
     """Counts the kernels that ran."""
     if device == "cpu":
         kernel_stand_ins.install(monkeypatch)
-    elif not fused_kernels.is_supported(torch.device(device), torch.float16):
-        pytest.skip("The fused kernels need an NVIDIA GPU from Ampere on.")
     monkeypatch.setattr(fused_kernels, "_tested", {})
     counts, run = Counter(), Kernels.run
 
@@ -161,6 +167,7 @@ def test_kernels_keep_the_result_and_repeat_it(pipe, seen, options):
 
 
 def test_vae_matches_pytorch(pipe, seen):
+    assert ResnetBlock2D not in map(type, pipe.vae.modules())
     latents = torch.randn(1, 4, 3, 6, 10).to(pipe.device)
     frames = assert_matches_pytorch(pipe, lambda pipe: pipe.decode_latents(latents, 2))
     assert seen.pop("add_with_bias")
@@ -225,6 +232,11 @@ def test_chosen_attention_backend_wins(pipe, seen, how):
         latents_of(pipe, num_inference_steps=1)
     assert seen["group_norm"]
     assert not seen["short_attention"]
+
+
+def test_self_test_ignores_a_backend_that_no_cpu_has(pipe):
+    with attention_backend("_native_cudnn"):
+        assert not fused_kernels.run_self_test(Kernels(pipe.device, pipe.dtype)).has_failed
 
 
 def test_gradients_use_the_reference(pipe, seen):

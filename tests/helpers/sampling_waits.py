@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch
+from diffusers import KDPM2AncestralDiscreteScheduler
 
 import fake_gpu
 from demo_t2v.diffusion.schedulers import make_scheduler
@@ -66,6 +67,11 @@ def observe():
         errors[name] = float((actual - expected).norm() / expected.norm())
         if name in ("ddim", "dpm++"):
             waits[name] = count_waits(pipeline)
+    fake_gpu.gpu.has_float64 = False  # as on MPS, while this scheduler's timesteps are float64
+    pipeline.scheduler = KDPM2AncestralDiscreteScheduler.from_config(config, use_karras_sigmas=True)
+    actual = latents_of(pipeline, num_frames=1).cpu()
+    expected = latents_of(pipeline.to("cpu"), num_frames=1)
+    errors["float64"] = float((actual - expected).norm() / expected.norm())
     return {"errors": errors, "waits": waits, "cudnn": list_cudnn_settings()}
 
 

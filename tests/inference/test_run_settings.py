@@ -10,13 +10,14 @@ import torch
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core import devices
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.inference.backends.deepspeed import shard_denoiser
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.model_loading import plan_and_load
+from demo_t2v.inference.workload import check_device
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.precision import record_tf32, uses_tf32
 from helpers.program import ROOT
+from helpers.systems import needs_deepspeed
 
 GIB = 1 << 30
 JOBS = make_jobs([("1", "a car")], repeat=1, seed=0)
@@ -86,11 +87,12 @@ def test_cpu_run_does_not_query_the_gpu(tmp_path, flat_folder, monkeypatch):
     is_available.assert_not_called()
 
 
+@needs_deepspeed
 def test_deepspeed_refuses_a_gpu_that_it_would_not_select():
     file = ROOT / "configs/deepspeed/inference_zero3.json"
     config = InferenceConfig(device="cuda:1", deepspeed_config=file)
     with pytest.raises(ConfigError, match="DeepSpeed selects the GPU by local rank"):
-        shard_denoiser(Mock(), config)
+        check_device(config)
 
 
 def test_peak_memory_includes_the_cache_of_the_allocator(monkeypatch):

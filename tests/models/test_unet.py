@@ -7,6 +7,7 @@ import pytest
 import torch
 from diffusers.models.attention_dispatch import attention_backend
 from einops import rearrange
+from peft import LoraConfig
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -15,7 +16,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.weights.convert.key_maps import convert_unet_from_official, convert_unet_to_official
 from helpers.golden import manifest, recorded, relative_error
 from helpers.golden_runs import official_state, run_full_unet, run_small_unet
-from helpers.tiny_networks import tiny_unet, without_motion
+from helpers.tiny_networks import FLAT, tiny_unet, without_motion
 
 
 @pytest.fixture(autouse=True)
@@ -317,3 +318,14 @@ def test_motion_transformer_keeps_weights_that_the_content_transformer_lacks() -
     unet.init_motion_from_content()
     assert torch.equal(motion.proj_in.weight, content.proj_in.weight)
     assert motion.gate == 0.25
+
+
+@torch.enable_grad()
+def test_blocks_of_a_temporal_convolution_can_be_wrapped() -> None:
+    unet = tiny_unet(**FLAT)
+    unet.add_adapter(LoraConfig(target_modules=["to_q"], modules_to_save=["conv4"]))
+    text = torch.randn(1, 5, 24)
+    unet(torch.randn(1, 4, 2, 4, 4), 500, text, text).sample.sum().backward()
+    saved = [weight for name, weight in unet.named_parameters() if "modules_to_save" in name]
+    assert saved
+    assert all(weight.grad is not None for weight in saved)

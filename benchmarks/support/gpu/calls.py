@@ -65,7 +65,6 @@ def time_batch(session: Session, name: str, model: str, generate: Generate, is_l
 
 def time_both_batches(session: Session, name: str, model: str, generate: Generate) -> None:
     """Warm up while other sides prepare, and then time both batch sizes in one turn."""
-    # Enough steps for a side to capture a CUDA graph, which is slower the first time.
     warm_up(generate, 1, session.settings.workload.projected_steps)
     with session.turn():
         time_batch(session, name, model, generate, is_large=False)

@@ -29,6 +29,7 @@ _TURN_VRAM: Final = 20
 _DRAIN_SECONDS: Final = 0.5
 """Time for the GPU to finish the work that paused processes have submitted."""
 _LOG_LINES: Final = 40
+_FALLBACK_WARNING: Final = "Continuing with PyTorch's kernels"
 
 
 @dataclass
@@ -212,6 +213,8 @@ class _Scheduler:
 
     def end(self, worker: _Worker, status: str, detail: str) -> None:
         worker.kill()
+        if status == "finished" and _FALLBACK_WARNING in worker.log.read_text("utf-8", "replace"):
+            status, detail = "failed", f"Its fused rows used PyTorch.\n{worker.read_log()}"
         worker.outcome.status = status
         worker.outcome.detail = detail
         self.workers.remove(worker)

@@ -41,7 +41,8 @@ class GuidedDenoiser:
         noise_level = float(timestep) / self.num_train_timesteps
         guider = self.guider if self.adjust_guider is None else self.adjust_guider(self.guider)
         if timestep.device != latents.device:  # unlike an upload, this does not wait for the GPU
-            timestep = latents.new_full((), timestep.item(), dtype=timestep.dtype)
+            dtype = torch.float32 if timestep.is_floating_point() else timestep.dtype  # for MPS
+            timestep = latents.new_full((), timestep.item(), dtype=dtype)
         return guider(partial(self._predict, latents, timestep), noise_level)
 
     @contextmanager

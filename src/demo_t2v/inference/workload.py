@@ -21,7 +21,7 @@ from demo_t2v.core.atomic_io import BACKUP_FOLDER
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.file_names import get_public_name
-from demo_t2v.core.launch import get_world_size, is_distributed_launch
+from demo_t2v.core.launch import get_local_rank, get_world_size, is_distributed_launch
 from demo_t2v.core.messages import format_examples, inform, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
 from demo_t2v.core.progress import report_phase
@@ -437,6 +437,11 @@ def check_device(config: InferenceConfig) -> None:
         raise ConfigError(
             "DeepSpeed is not supported on Windows. Pass `deepspeed_config=null`, and use "
             "--max-memory if the model does not fit. To use DeepSpeed, run in WSL 2."
+        )
+    if config.deepspeed_config and int(config.device.partition(":")[2] or 0) > get_local_rank():
+        raise ConfigError(
+            "DeepSpeed selects the GPU by local rank. Remove the index from --device, and select "
+            "the GPU with CUDA_VISIBLE_DEVICES."
         )
     if config.engine == "ray":  # the actors may run on other machines
         return

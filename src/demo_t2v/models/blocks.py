@@ -230,6 +230,18 @@ class UpBlock(Block):
         return x
 
 
+class FrameConvBlock(nn.Sequential):
+    """A group norm with SiLU, optional dropout and a temporal convolution."""
+
+    def forward(self, x: Tensor, bias: Tensor | None = None) -> tuple[Tensor, Tensor | None]:
+        """Apply the layers to x (B, C, F, H*W) plus `bias`. See `convolve_before_bias`."""
+        norm, *layers, conv = self
+        x = norm(x, bias, silu=True)
+        for layer in layers:
+            x = layer(x)
+        return convolve_before_bias(conv, x)
+
+
 class TemporalConv(nn.Module):
     """A residual stack of four temporal convolutions with kernel size 3."""
 
@@ -244,20 +256,17 @@ class TemporalConv(nn.Module):
             nn.init.zeros_(weight)
 
     @staticmethod
-    def _make_conv_block(channels: int, groups: int, *dropout: nn.Module) -> nn.Sequential:
+    def _make_conv_block(channels: int, groups: int, *dropout: nn.Module) -> FrameConvBlock:
         convolution = FrameConv(channels, channels, (3, 1, 1), padding=(1, 0, 0))
         # The norm applies SiLU. The identity in its place matches the diffusers keys.
-        return nn.Sequential(GroupNorm(groups, channels), nn.Identity(), *dropout, convolution)
+        return FrameConvBlock(GroupNorm(groups, channels), nn.Identity(), *dropout, convolution)
 
     def forward(self, x: Tensor, num_frames: int) -> Tensor:
         """Apply the layer to x (B*F, C, H, W), preserving its shape."""
         height = x.shape[2]
         h, bias = frames_to_clips(x, num_frames), None
-        for norm, *layers, conv in (self.conv1, self.conv2, self.conv3, self.conv4):
-            h = norm(h, bias, silu=True)
-            for layer in layers:
-                h = layer(h)
-            h, bias = convolve_before_bias(conv, h)
+        for block in (self.conv1, self.conv2, self.conv3, self.conv4):
+            h, bias = block(h, bias)
         return add_with_bias(x, rearrange(h, "b c f (h w) -> (b f) c h w", h=height), bias)
 
 

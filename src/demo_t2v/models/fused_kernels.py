@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from demo_t2v.models import ops
+from demo_t2v.models.device_layers import attend_with_matmuls
 from demo_t2v.models.kernel_dispatch import Kernels
 
 _WIDTH_MULTIPLE: Final = 64
@@ -75,8 +76,9 @@ def run_self_test(kernels: Kernels) -> Kernels:
         if kernels.has_failed:
             break
         # The CPU's result does not depend on TF32 or on the GPU's libraries.
-        expected = operation(*(x.cpu().float() if isinstance(x, Tensor) else x for x in arguments))
-        expected = _join(expected)
+        on_cpu = [x.cpu().float() if isinstance(x, Tensor) else x for x in arguments]
+        is_attention = operation is ops.short_attention  # a chosen backend may not run on a CPU
+        expected = _join((attend_with_matmuls if is_attention else operation)(*on_cpu))
         if not (_join(actual) - expected).norm() <= tolerance * expected.norm():
             kernels.give_up(f"{operation.__name__} gave a wrong result")
     return kernels

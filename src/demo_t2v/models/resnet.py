@@ -41,11 +41,14 @@ def use_fused_layers(model: nn.Module) -> None:
 
 
 def _has_plain_options(block: ResnetBlock2D) -> bool:
+    # diffusers names the norm `group` in a decoder, whose blocks have no timestep embedding.
+    has_plain_embedding = block.time_embedding_norm in ("default", "group") and (
+        block.time_emb_proj is None or block.skip_time_act
+    )
     return (
-        type(block.norm1) is type(block.norm2) is GroupNorm
+        has_plain_embedding
+        and type(block.norm1) is type(block.norm2) is GroupNorm
         and isinstance(block.nonlinearity, nn.SiLU)
-        and (block.time_emb_proj is None or block.skip_time_act)
-        and block.time_embedding_norm == "default"
         and block.output_scale_factor == 1
         and not (block.up or block.down)
     )

@@ -21,14 +21,9 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     """Initialize DeepSpeed for the pipeline's denoiser and return whether it is sharded.
 
     A sharded denoiser must be called the same number of times in every process. Raises ConfigError
-    if DeepSpeed is not installed, its config is invalid, or it would select another GPU.
+    if DeepSpeed is not installed or its config is invalid.
     """
     assert config.deepspeed_config is not None
-    if int(config.device.partition(":")[2] or 0) > get_local_rank():
-        raise ConfigError(
-            "DeepSpeed selects the GPU by local rank. Remove the index from --device, and select "
-            "the GPU with CUDA_VISIBLE_DEVICES."
-        )
     settings = read_deepspeed_config(config.deepspeed_config, config)
     with use_device(config.device):
         set_process_device()

@@ -54,7 +54,8 @@ def list_repeated_blocks(model: nn.Module) -> list[nn.Module]:
         for key in ("_repeated_blocks", "_no_split_modules")
         for name in getattr(network, key, None) or ()
     }
-    return [module for module in reversed([*model.modules()]) if type(module).__name__ in names]
+    modules = reversed([*model.modules()])
+    return [module for module in modules if names & {cls.__name__ for cls in type(module).__mro__}]
 
 
 @torch.no_grad()
