@@ -2,25 +2,80 @@
 
 from __future__ import annotations
 
+import getpass
 import logging
 import os
 import shutil
+import sys
 import sysconfig
+import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import inform
+from demo_t2v.core.errors import UserError, is_out_of_memory, summarize_error
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.operating_system import CXX_COMPILER, TRITON_NEEDS_COMPILER, TRITON_PACKAGE
 
 _RECOMPILE_LIMIT: Final = 64
 """Maximum number of compilations per block. A block is recompiled for each new channel width,
 resolution or batch size.
 """
+_CACHE_VARIABLE: Final = "TORCHINDUCTOR_CACHE_DIR"
 
 _log = logging.getLogger(__name__)
+
+
+class CompileError(UserError):
+    """Raised when `torch.compile` fails, which it would also do for every other video."""
+
+
+def as_compile_error(error: Exception) -> CompileError | None:
+    """Convert a failure of `torch.compile` to a CompileError. Return None for other errors."""
+    dynamo_errors = sys.modules.get("torch._dynamo.exc")  # slow to import
+    if dynamo_errors is None or not isinstance(error, dynamo_errors.TorchDynamoException):
+        return None
+    cause = getattr(error, "inner_exception", error)
+    if is_out_of_memory(cause):  # a smaller batch may fit
+        return None
+    output = str(getattr(cause, "output", None) or "")  # that of a C or C++ compiler
+    lines = (line for line in output.splitlines() if "error" in line.lower())
+    reason = next(lines, summarize_error(cause)).strip().rstrip(".")
+    return CompileError(
+        "The model could not be compiled.",
+        remedy=f"Remove --compile, or fix the compiler's error: {reason}",
+    )
+
+
+@cache
+def replace_unusable_compile_cache() -> str | None:
+    """Give torch a temporary compile cache if it cannot write to its own, and return the latter.
+
+    Call this before importing diffusers or transformers. Their import makes torch create the
+    folder, even if nothing is compiled.
+    """
+    requested = os.environ.get(_CACHE_VARIABLE)
+    if requested is not None and _make_writable_folder(Path(requested)):
+        return None
+    os.environ.pop(_CACHE_VARIABLE, None)
+    with suppress(OSError, KeyError):  # there may be no temporary folder, or no user name
+        default = Path(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
+        if os.path.lexists(default) and not _make_writable_folder(default):
+            os.environ[_CACHE_VARIABLE] = tempfile.mkdtemp(prefix="torchinductor_")
+            return requested or str(default)
+    return requested
+
+
+def _make_writable_folder(folder: Path) -> bool:
+    """Create a folder if necessary, and return True if this process can write to it."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError:
+        return False
+    return os.access(folder, os.W_OK | os.X_OK)
 
 
 def compile_blocks(network: Any) -> None:
@@ -69,6 +124,11 @@ def check_compiler(device: str) -> None:
         raise UserError(
             f"--compile is not supported on {kind}. Remove the option or use a cpu, cuda or xpu "
             "device."
+        )
+    if unusable := replace_unusable_compile_cache():
+        warn_once(
+            f"Cannot write to {unusable}, so --compile caches its code in a temporary folder. Set "
+            f"{_CACHE_VARIABLE} to a writable folder."
         )
 
 
