@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.weights.expert_names import find_named_expert
+from demo_t2v.core.errors import ConfigError
+from demo_t2v.weights.expert_names import find_lora_experts, find_named_expert
 
 PUBLIC_NAMES = {
     "Wan2.2-Lightning_T2V-A14B-4steps-lora_HIGH_fp16.safetensors": "high",
@@ -26,6 +27,9 @@ PUBLIC_NAMES = {
     "wan22RemixT2VI2V_i2vLowV30-Q5_K_M.gguf": "low",
     "wanVideo22_i2vHighNoise14BFp8Sd.safetensors": "high",
     "smoothMixWan22I2VT2V_i2vHigh.safetensors": "high",
+    "Wan2.2-I2V-A14B-4steps-lora-rank64-Seko-V1_HN.safetensors": "high",
+    "model_LN.safetensors": "low",
+    "wan_hn.safetensors": "high",
     "masked_world_lora_high.safetensors": "high",
     "lightx2v_I2V_14B_480p_cfg_step_distill_rank64_bf16.safetensors": None,
 }
@@ -43,6 +47,7 @@ def test_public_names(name: str, expert: str | None) -> None:
         *("high_contrast", "LOW_ANGLE_shot", "HIGH_CONTRAST", "Wan2.2_A14B_LOW_ANGLE_v2"),
         *("sky_high", "KneeHigh_v1", "LowPoly", "low_rank_style", "low_3d", "HIGH_LOW_fp16"),
         *("slow_motion", "slow_noise", "SLOW_fp16", "FLOW", "Highway_v2", "LOW_VRAM/style"),
+        *("chinoiserie", "halo_noise", "john", "j0hn_v1", "KILN", "LN_cover", "style_HN_LN"),
     ],
 )
 def test_other_uses_of_the_words_name_no_expert(name: str) -> None:
@@ -55,6 +60,7 @@ def test_other_uses_of_the_words_name_no_expert(name: str) -> None:
     [
         ("cloud-high.safetensors", "cloud-low.safetensors"),
         ("Wan22-High-Orbit_e20.safetensors", "Wan22-Low-Orbit_e35.safetensors"),
+        ("HN_orbit.safetensors", "LN_orbit.safetensors"),
         ("orbit_high/adapter_model.safetensors", "orbit_low/adapter_model.safetensors"),
     ],
 )
@@ -67,3 +73,44 @@ def test_names_that_differ_only_in_the_word_are_a_pair(high: str, low: str) -> N
 def test_file_name_precedes_the_folder_name() -> None:
     assert find_named_expert(Path("HIGH/LOW_ANGLE_shot.safetensors")) == "high"
     assert find_named_expert(Path("HIGH/LOW_ANGLE_shot_LOW.safetensors")) == "low"
+
+
+def find_experts(names: str, *requested: str | None) -> list[str | None]:
+    files = [Path(f"{name}.safetensors") for name in names.split()]
+    return find_lora_experts(files, requested or [None] * len(files))
+
+
+@pytest.mark.parametrize(
+    "names", ["a_hinoise a_lownoise", "aHiNoise aLoNoise", "a_hi-noise b_lo_noise", "aHN bLN"]
+)
+def test_abbreviations_name_an_expert(names: str) -> None:
+    assert find_experts(names) == ["high", "low"]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        *("style_H style_L", "style-lo style-hi", "styleHi styleLo", "H_ink_e20 L_ink_e35"),
+        *("ink_H/adapter ink_L/adapter", "ink_HI ink_LOW", "ink_high ink_lo", "a_H other a_L"),
+    ],
+)
+def test_ambiguous_pair_is_refused(names: str) -> None:
+    with pytest.raises(ConfigError, match="Pass --lora-expert"):
+        find_experts(names)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        *("style_a style_b", "hat dog", "hair lips", "ink_H oil_L", "ink_v1 ink_v2", "a_lhs a_rhs"),
+        *("ink_L ink_XL", "ink_H ink_H", "H/ink L/oil", "high_contrast low_angle", "ink_H"),
+    ],
+)
+def test_other_names_are_not_a_pair(names: str) -> None:
+    assert {*find_experts(names)} == {None}
+
+
+def test_requested_expert_settles_an_ambiguous_pair() -> None:
+    assert find_experts("a_H a_L", "low", "both") == ["low", "both"]
+    assert find_experts("a_H a_L", "both", None) == ["both", None]
+    assert find_experts("a_H a_L", None, "low") == ["high", "low"]

@@ -30,7 +30,7 @@ from demo_t2v.loaders.lora.transformer import TRANSFORMER, add_lora, match_trans
 from demo_t2v.loaders.model_folder import iter_components
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import find_file
-from demo_t2v.weights.expert_names import find_named_expert
+from demo_t2v.weights.expert_names import find_lora_experts, find_named_expert
 from demo_t2v.weights.single_file import CONNECTORS, TransformerFile, inspect_single_file
 
 if TYPE_CHECKING:
@@ -70,10 +70,11 @@ def find_custom_weights(
     _check_options(model_name, has_experts, config)
     has_strength = "lora_strength" in config.model_fields_set
     lora_files = [find_lora_file(options.source) for options in config.loras]
+    experts = ["both"] * len(lora_files)
+    if has_experts:
+        experts = _select_experts(model_name, config.loras, lora_files)
     loras = []
-    for options, file in zip(config.loras, lora_files, strict=True):
-        named = find_named_expert(file, lora_files)
-        expert = _select_expert(model_name, options, named) if has_experts else "both"
+    for options, file, expert in zip(config.loras, lora_files, experts, strict=True):
         states = _read_lora(model_name, file, expert, networks, has_strength)
         loras.append(ValidatedLora(file, options.strength, states))
     paths = {
@@ -176,23 +177,25 @@ def _read_lora(
     return states
 
 
-def _select_expert(model_name: str, options: LoraOptions, named: str | None) -> str:
-    """Return the requested expert, or else the one that the file or its folder is named for."""
-    if options.expert is not None:
-        if named not in (None, options.expert):
-            warn_once(
-                f"{options.source} is named for the {named}-noise expert, but is applied with "
-                f"--lora-expert {options.expert}."
+def _select_experts(
+    model_name: str, loras: Sequence[LoraOptions], files: Sequence[Path]
+) -> list[str]:
+    """Return and report each LoRA's expert: the requested one, or else the one in its name."""
+    experts = find_lora_experts(files, [lora.expert for lora in loras])
+    for lora, file, expert in zip(loras, files, experts, strict=True):
+        if expert is None:
+            inform(
+                f"{lora.source} is applied to both experts of {model_name}. Pass --lora-expert to "
+                "choose one."
             )
-        return options.expert
-    if named is None:
-        inform(
-            f"{options.source} is applied to both experts of {model_name}. Pass --lora-expert to "
-            "choose one."
-        )
-        return "both"
-    inform(
-        f"{options.source} is applied to the {named}-noise expert because of its name. Pass "
-        "--lora-expert to override this."
-    )
-    return named
+        elif lora.expert is None:
+            inform(
+                f"{lora.source} is applied to the {expert}-noise expert because of its name. Pass "
+                "--lora-expert to override this."
+            )
+        elif (named := find_named_expert(file, files)) not in (None, expert):
+            warn_once(
+                f"{lora.source} is named for the {named}-noise expert, but is applied with "
+                f"--lora-expert {expert}."
+            )
+    return [expert or "both" for expert in experts]

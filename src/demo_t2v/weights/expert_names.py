@@ -1,22 +1,32 @@
 """Tell from a file's name which expert of Wan 2.2 A14B it belongs to.
 
-`high_noise` always names an expert. A bare `high` or `low` may instead describe the content, as in
-`high_contrast`, `LOW_ANGLE_shot` or `sky_high`, so the words around it decide.
+`high_noise` and `hinoise` always name an expert. A bare `high` or `low` may instead describe the
+content, as in `high_contrast`, `LOW_ANGLE_shot` or `sky_high`, so the words around it decide. The
+same holds for `HN` and `LN`. Other abbreviations are too ambiguous to act on.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from itertools import permutations
 from pathlib import Path
 from typing import Final
 
-_NOISE: Final = re.compile(r"(?:(?<![A-Za-z])|(?=High|Low))(?i:(high|low)[ ._-]?noise)")
-_BOTH: Final = re.compile(r"high[\W_]*(and[\W_]*)?low|low[\W_]*(and[\W_]*)?high", re.IGNORECASE)
+from demo_t2v.core.errors import ConfigError
+
+_EXPERT_BY_INITIAL: Final = {"h": "high", "l": "low"}
+_NOISE: Final = re.compile(r"(?:(?<![A-Za-z])|(?=Hi|Lo))(?i:(high|hi|low|lo)[ ._-]?noise)")
+_BOTH: Final = re.compile(
+    r"high[\W_]*(and[\W_]*)?low|low[\W_]*(and[\W_]*)?high"
+    r"|(?<![a-z])(hn[\W_]*ln|ln[\W_]*hn)(?![a-z])",
+    re.IGNORECASE,
+)
 _LEVEL: Final = re.compile(
     r"(?<![A-Za-z])(?:high|low)(?![a-z])|(?<![A-Z])(?:HIGH|LOW)(?![A-Za-z])|(?:High|Low)(?![a-z])"
+    r"|(?:(?<![A-Za-z\d])[HLhl][Nn]|(?<=[a-z])[HL]N)(?![A-Za-z])"
 )
-"""Matches the word, also in `i2vHighV30`, but not a part of `slow`, `FLOW` or `Highway`."""
+"""Matches the word, also in `i2vHighV30`, but not a part of `slow`, `FLOW`, `Highway` or `j0hn`."""
 _TECHNICAL: Final = (
     r"wan[\d.]*|a?14b|[ti]2v|lora|model|expert|lightx2v|lightning|mps|hps\d*"
     r"|(v|e|ep|epoch|r|rank|step|q|fp|bf|f)?[ _-]?\d+|\d+[ _-]?steps?|(480|720)p"
@@ -25,6 +35,35 @@ _TECHNICAL: Final = (
 _BEFORE: Final = re.compile(rf"(^|(?<![a-z])({_TECHNICAL}))[\W_]*$", re.IGNORECASE)
 _AFTER: Final = re.compile(rf"[\W_]*($|({_TECHNICAL})(?![a-z\d]))", re.IGNORECASE)
 _CAPITALIZED: Final = re.compile(r"[\W_]*[A-Z\d]{2,}(?![a-z])")
+_WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\dA-Z_]+")
+_MAX_ABBREVIATION_LENGTH: Final = 3
+
+
+def find_lora_experts(files: Sequence[Path], requested: Sequence[str | None]) -> list[str | None]:
+    """Return the expert of each LoRA that is loaded together, or None if nothing selects one.
+
+    `requested` has the experts that the user chose, which take precedence. In a pair such as
+    `style_H` and `style_L`, choosing the expert that one name suggests also settles the other.
+
+    Raises:
+        ConfigError: If two names look like such a pair, and no expert was chosen for either.
+    """
+    experts = [
+        expert or find_named_expert(file, files)
+        for file, expert in zip(files, requested, strict=True)
+    ]
+    for high, low in permutations(range(len(files)), 2):
+        if (experts[high] and experts[low]) or not _may_be_pair(files[high], files[low]):
+            continue
+        if requested[high] == "high" or requested[low] == "low":
+            experts[high], experts[low] = "high", "low"
+        elif not (requested[high] or requested[low]):
+            raise ConfigError(
+                f"{files[high]} and {files[low]} may be a pair of LoRAs for the high-noise and the "
+                "low-noise expert, but their names are ambiguous. Pass --lora-expert high, low or "
+                "both for each --lora."
+            )
+    return experts
 
 
 def find_named_expert(file: Path, others: Sequence[Path] = ()) -> str | None:
@@ -40,21 +79,26 @@ def find_named_expert(file: Path, others: Sequence[Path] = ()) -> str | None:
 
 def _find_experts(name: str, others: Iterable[str]) -> set[str]:
     if levels := _NOISE.findall(name):
-        return {level.lower() for level in levels}
+        return {*map(_get_expert, levels)}
     if _BOTH.search(name):
         return {"high", "low"}
     other_words = [word for other in others for word in _LEVEL.finditer(other)]
     return {
-        word[0].lower()
+        _get_expert(word[0])
         for word in _LEVEL.finditer(name)
         if _stands_alone(word) or any(_are_paired(word, other) for other in other_words)
     }
 
 
+def _get_expert(word: str) -> str:
+    return _EXPERT_BY_INITIAL[word[0].lower()]
+
+
 def _stands_alone(word: re.Match[str]) -> bool:
     """Return True if `high` or `low` does not form a phrase with the word before or after it."""
     before, after = word.string[: word.start()], word.string[word.end() :]
-    if word[0].isupper():  # a tag such as `A14B-LOW-HoloCine`, unless it is part of `LOW_ANGLE`
+    is_tag = word[0].isupper() or word[0].lower() in ("hn", "ln")
+    if is_tag:  # as in `A14B-LOW-HoloCine`, unless it is part of `LOW_ANGLE`
         return bool(_AFTER.match(after) or (before and not _CAPITALIZED.match(after)))
     return bool(_AFTER.match(after) and _BEFORE.search(before))
 
@@ -63,5 +107,27 @@ def _are_paired(first: re.Match[str], second: re.Match[str]) -> bool:
     def get_remainder(word: re.Match[str]) -> str:
         return re.sub(r"\d+", "", f"{word.string[: word.start()]}/{word.string[word.end() :]}")
 
-    is_opposite = first[0].lower() != second[0].lower()
+    is_opposite = _get_expert(first[0]) != _get_expert(second[0])
     return is_opposite and get_remainder(first).lower() == get_remainder(second).lower()
+
+
+def _may_be_pair(high: Path, low: Path) -> bool:
+    """Return True if two names differ in one short word, with `h` in `high` and `l` in `low`.
+
+    Numbers are ignored, and the folders' names count only if the files' names have the same words.
+    """
+    for names in ((high.stem, low.stem), (high.parent.name, low.parent.name)):
+        first, second = ([word.lower() for word in _WORD.findall(name)] for name in names)
+        if len(first) != len(second):
+            return False
+        if differences := [(a, b) for a, b in zip(first, second, strict=True) if a != b]:
+            return [[*map(_guess_expert, words)] for words in differences] == [["high", "low"]]
+    return False
+
+
+def _guess_expert(word: str) -> str | None:
+    """Return the expert that a lowercase word may abbreviate."""
+    if len(word) > _MAX_ABBREVIATION_LENGTH and word != "high":
+        return None
+    experts = [expert for initial, expert in _EXPERT_BY_INITIAL.items() if initial in word]
+    return experts[0] if len(experts) == 1 else None
