@@ -33,6 +33,8 @@ class AdapterMixin:
     """Makes the effect of LoRAs follow from the active adapters and their weights."""
 
     _lora_loadable_modules: list[str]
+    _has_merged_lora = False
+    """True if the weights are a copy of a base model into which the CLI has merged a LoRA."""
 
     @property
     def _lora_networks(self) -> dict[str, Any]:
@@ -48,6 +50,15 @@ class AdapterMixin:
     def num_fused_loras(self) -> int:
         """The number of fused LoRAs."""
         return len(self.fused_loras)
+
+    def _has_lora_in_effect(self) -> bool:
+        """Return True if a LoRA is merged, or is enabled and active with a weight other than 0."""
+        return self._has_merged_lora or any(
+            layer.scaling[name]
+            for layer in list_lora_layers(self._lora_networks.values())
+            if not layer.disable_adapters
+            for name in list_active_loras(layer)
+        )
 
     def list_lora_names(self) -> list[str]:
         """Return the sorted names of the loaded LoRAs."""
