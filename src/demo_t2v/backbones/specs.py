@@ -381,6 +381,7 @@ SPECS: Final[Mapping[str, BackboneSpec]] = {
     spec.pipeline_class: spec for spec in (DEMO, WAN, WAN_IMAGE_TO_VIDEO, LTX, LTX_CONDITION, LTX2)
 }
 """The supported backbones by pipeline class."""
+LTX_FAMILIES: Final = (LTX.family, LTX2.family)
 
 
 def get_spec(index: Config, name: object = "The model") -> BackboneSpec:

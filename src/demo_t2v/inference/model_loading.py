@@ -78,6 +78,8 @@ def plan_and_load(
                 _replace_loras(cached, model, config)
             cached.loras = loras
             loaded[key] = cached
+        if not is_demo_pipeline(cached.pipeline):  # depends on the LoRAs and on file names
+            cached.pipeline.is_distilled = model.is_distilled_ltx
         cached.pipeline.scheduler = cached.default_scheduler
         get_calls(cached.pipeline).configure_scheduler_and_cache(config)
         get_calls(cached.pipeline).check_motion_prompt_lengths(jobs or (), config)

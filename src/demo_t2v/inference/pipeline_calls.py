@@ -273,7 +273,8 @@ def warn_about_distilled_schedule(
     defaults = get_model_info(pipeline).defaults
     if get_spec_for_pipeline(pipeline) is not LTX2 or defaults.guidance > 1:  # not distilled
         return
-    if config.num_inference_steps != defaults.steps:
+    # A `dev` file may have replaced the distilled transformer.
+    if pipeline.is_distilled and config.num_inference_steps != defaults.steps:
         notify(
             "With this number of steps, LTX-2 does not use the noise schedule that it was "
             f"distilled for. Set {name_option('num_inference_steps')} to {defaults.steps}."

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.backbones.specs import LTX, LTX2, Config, ModelDefaults, get_spec, is_distilled_ltx2
+from demo_t2v.backbones.specs import (
+    LTX2,
+    LTX_FAMILIES,
+    Config,
+    ModelDefaults,
+    get_spec,
+    is_distilled_ltx2,
+)
 from demo_t2v.config.inference import InferenceConfig, LoraOptions, get_flag
 from demo_t2v.core.messages import inform
 
@@ -28,6 +35,10 @@ _DISTILLED_SETTINGS: Final = {"num_inference_steps": 8, "guidance_scale": 1.0}
 _DISTILLED: Final = re.compile(r"(?<!un)(?<!de)(?<!non)(?<!(?:non|not)[_-])(?<![_-]de-)distil")
 _NOT_DISTILLED: Final = re.compile(r"distil|(?<![a-z])(dev|full|base)(?![a-z])|0[._]9")
 """Matches what else an LTX-Video name may say. The early versions have no `dev` in their names."""
+_DISTILLATION_LORA: Final = re.compile(
+    r"ltx(v|[\W_]?video)?[\W\d_]*(b[\W\d_]+)?distill(ed)?[\W\d_]*lora"
+)
+"""Matches `ltx-2-19b-distilled-lora-384`, but not a style LoRA that is for a distilled model."""
 _DEV: Final = re.compile(r"(?<![a-z])dev(?![a-z])")
 _RESOLUTION: Final = re.compile(r"(?<!\d)(480|720)p")
 
@@ -67,7 +78,7 @@ def find_checkpoint_defaults(
     if spec is not LTX2:  # whose scheduler config says whether the model is distilled
         names.append(_get_own_name(model))
     for name in names:
-        if spec.family in (LTX.family, LTX2.family):
+        if spec.family in LTX_FAMILIES:
             if _DISTILLED.search(name.lower()):
                 return CheckpointDefaults(f"{name} is named as distilled", _DISTILLED_SETTINGS)
             if _NOT_DISTILLED.search(name.lower()):
@@ -91,6 +102,22 @@ def find_dev_defaults(
     dev = LTX2.defaults({}, denoiser, {}, {})
     settings = {"num_inference_steps": dev.steps, "guidance_scale": dev.guidance}
     return CheckpointDefaults(f"{transformer.name} is named as a dev model", settings)
+
+
+def is_distillation_lora(file: Path) -> bool:
+    """Return True if a file is named like one of Lightricks' distillation LoRAs for LTX."""
+    return bool(_DISTILLATION_LORA.search(file.name.lower()))
+
+
+def find_ltx_lora_defaults(loras: Iterable[tuple[Path, float]]) -> CheckpointDefaults | None:
+    """Return the defaults that an LTX model's LoRAs call for, given their files and strengths.
+
+    At another strength than 1, a distillation LoRA is also used with more steps and CFG.
+    """
+    for file, strength in loras:
+        if strength == 1 and is_distillation_lora(file):
+            return CheckpointDefaults(f"{file.name} is a distillation LoRA", _DISTILLED_SETTINGS)
+    return None
 
 
 def find_lora_defaults(loras: Sequence[LoraOptions]) -> CheckpointDefaults | None:

@@ -16,6 +16,7 @@ from demo_t2v.backbones.specs import (
     LTX,
     LTX2,
     LTX_CONDITION,
+    LTX_FAMILIES,
     SPECS,
     BackboneSpec,
     ModelDefaults,
@@ -59,6 +60,8 @@ from demo_t2v.weights.checkpoint_defaults import (
     find_checkpoint_defaults,
     find_dev_defaults,
     find_lora_defaults,
+    find_ltx_lora_defaults,
+    is_distillation_lora,
 )
 
 if TYPE_CHECKING:
@@ -115,6 +118,8 @@ class ModelInfo:
     """The tensor sizes of the components that have not been downloaded yet."""
     checkpoint_defaults: CheckpointDefaults | None = None
     """What a recognized checkpoint or LoRA changes in `defaults`. Pipelines do not store this."""
+    has_merged_lora: bool = False
+    """True if `name` is a LoRA, and `folder` holds its base model with the LoRA merged in."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
@@ -161,6 +166,9 @@ class ModelInfo:
         recognized = find_checkpoint_defaults(self.index, self.name, path)
         if recognized is None and path and self.spec is LTX2:
             recognized = find_dev_defaults(path, self.denoiser, self.scheduler)
+        if self.spec.family in LTX_FAMILIES:
+            strengths = [(lora.file, lora.strength) for lora in loras]
+            recognized = find_ltx_lora_defaults(strengths) or recognized
         return replace(self, loras=loras, single_files=files, checkpoint_defaults=recognized)
 
     def _check_ltx_vae(self, file: TransformerFile) -> None:
@@ -195,6 +203,14 @@ class ModelInfo:
     def is_demo(self) -> bool:
         """True for a DEMO model. To test for a specific capability, use `spec` instead."""
         return self.spec is DEMO
+
+    @property
+    def is_distilled_ltx(self) -> bool:
+        """True for LTX with distilled weights or with a distillation LoRA at any strength but 0."""
+        if self.spec.family not in LTX_FAMILIES:
+            return False
+        has_lora = any(lora.strength and is_distillation_lora(lora.file) for lora in self.loras)
+        return has_lora or self.defaults.guidance <= 1
 
     @property
     def has_motion(self) -> bool:
@@ -427,6 +443,7 @@ class ModelInfo:
                 offload,
                 without,
             )
+            pipeline._has_merged_lora = self.has_merged_lora
         else:
             pipeline = load_backbone(
                 *(self.folder, self.pipeline_class_name, device, precision, offload, without),
@@ -435,6 +452,7 @@ class ModelInfo:
                 vae_tiling=vae_tiling,
                 fp8=fp8,
             )
+            pipeline.is_distilled = self.is_distilled_ltx
         if on_device:
             move_to_device(pipeline, device, offload)
         return pipeline

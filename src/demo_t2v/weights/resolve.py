@@ -178,7 +178,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         model = ModelInfo.read(name, folder).with_custom_weights(config)
     if model.checkpoint_defaults:
         model.checkpoint_defaults.report(config)
-    return model
+    return replace(model, has_merged_lora=files.source.kind == "lora")
 
 
 def _check_max_memory(model: ModelInfo, config: InferenceConfig) -> None:
