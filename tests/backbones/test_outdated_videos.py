@@ -53,6 +53,14 @@ def test_only_a_newly_recognized_expert_outdates_a_lora(tmp_path: Path) -> None:
     assert not is_outdated(save_wan(tmp_path / "single", experts=1), 4, lora=upper)
 
 
+def test_only_an_abbreviated_expert_outdates_a_lora_of_0_30(tmp_path: Path) -> None:
+    model = save_wan(tmp_path / "wan")
+    for name, expected in (("a_HN", True), ("a_lonoise", True), ("a_HighNoise", False)):
+        file = save_lora(tmp_path / f"{name}.safetensors", wide_transformer())
+        assert is_outdated(model, 5, lora=file) == expected
+        assert not is_outdated(model, 5, lora=file, lora_expert="both")
+
+
 def test_only_an_input_image_outdates_an_ltx2_video_of_0_29(tmp_path: Path) -> None:
     model = save_ltx2(tmp_path / "model")
     Image.new("RGB", (64, 64)).save(tmp_path / "a.png")

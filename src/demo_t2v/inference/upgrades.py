@@ -6,6 +6,7 @@
 | 2 | Before 0.7, and DEMO models up to 0.28 | LoRAs of Wan and LTX; LTX-2's noise schedule |
 | 3 | Wan and LTX up to 0.28 | Seeds, model choice, a shift, `_was_corrected_in_version_4` |
 | 4 | 0.29 | Checkpoint defaults, camera motion in prompts, `_was_corrected_in_version_5` |
+| 5 | 0.30 | The defaults of LTX's distillation LoRAs, `_was_corrected_in_version_6` |
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from demo_t2v.backbones.specs import LTX, LTX2, is_distilled_ltx2
 from demo_t2v.config import InferenceConfig, canonicalize_keys
 from demo_t2v.config.inference import TRANSFORMERS, get_video_settings
 from demo_t2v.core.errors import ConfigError
@@ -41,6 +43,8 @@ from demo_t2v.loaders.built_in import (
     FORMER_DEFAULT_MODEL,
 )
 from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.weights.checkpoint_defaults import is_distillation_lora
+from demo_t2v.weights.expert_names import find_named_expert
 
 if TYPE_CHECKING:
     from demo_t2v.inference.request import Request
@@ -51,6 +55,7 @@ _GRID_COLUMN: Final = ", column "
 _FLOAT_ID: Final = re.compile(rf"((?:^|^row |{_GRID_COLUMN})-?\d+)\.0(?=(-\d+)?($|{_GRID_COLUMN}))")
 """Matches `1.0`, also in a renamed duplicate (`1.0-2`) or a grid cell (`row 1.0, column 2.0`)."""
 _FORMER_EXPERT_NAME: Final = re.compile(r"(?<![a-z])(high|low)[ _-]?noise")
+_ABBREVIATED_EXPERT: Final = re.compile(r"(?i:[hl]n(?![a-z])|(hi|lo)[ ._-]?noise)")
 
 
 def upgrade_record(record: dict[str, Any]) -> VideoRecord:
@@ -120,9 +125,27 @@ def was_corrected(record: VideoRecord, request: Request, job: Job) -> bool:
         return True
     if _GRID_COLUMN in job.id and record.get("seed") != job.seed:  # a column shares its seed
         return True
+    if version < 6 and _was_corrected_in_version_6(request):
+        return True
     if version < 5 and _was_corrected_in_version_5(request, job):
         return True
     return version < 4 and _was_corrected_in_version_4(request, job)
+
+
+def _was_corrected_in_version_6(request: Request) -> bool:
+    model, config = request.model, request.config
+    if model.is_distilled_ltx and config.num_inference_steps == 8:  # the fixed noise levels
+        if model.spec is LTX2:
+            return config.guidance_scale > 1 and not is_distilled_ltx2(model.scheduler)
+        return model.spec is LTX or model.scheduler.get("shift", 1) != 1
+    if not model.index.get("transformer_2", [None])[0] or config.lora_expert:
+        return False
+    files = [lora.file for lora in model.loras]
+    masked = [Path(_ABBREVIATED_EXPERT.sub("xx", str(file))) for file in files]
+    return any(
+        find_named_expert(file, files) != find_named_expert(former, masked)
+        for file, former in zip(files, masked, strict=True)
+    )
 
 
 def _was_corrected_in_version_5(request: Request, job: Job) -> bool:
@@ -182,7 +205,9 @@ def is_former_result(
         former |= {"num_inference_steps", "guidance_scale", "negative_prompt"}
     if record.get("version", 0) < 4 and _had_shift_of_480p(record, request):
         former.add("flow_shift")
-    if record.get("version", 0) < 5 and request.model.checkpoint_defaults:
+    has_distillation_lora = any(is_distillation_lora(lora.file) for lora in request.model.loras)
+    recognized_since = 6 if has_distillation_lora else 5
+    if record.get("version", 0) < recognized_since and request.model.checkpoint_defaults:
         former |= _find_unrecognized_defaults(record, request)
     if (
         record.get("version", 0) < 5
