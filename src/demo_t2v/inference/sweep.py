@@ -16,8 +16,8 @@ from demo_t2v.core.file_names import slugify
 from demo_t2v.core.limits import MAX_COMPARED_COLUMNS, MAX_VIDEOS
 from demo_t2v.core.messages import inform
 from demo_t2v.inference.axes import Axis, AxisValue
+from demo_t2v.inference.column_loras import list_experts, share_distilled_settings, share_experts
 from demo_t2v.inference.workload import DEPENDENT_OPTIONS
-from demo_t2v.weights.expert_names import find_named_expert
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.run_snapshots import read_run_snapshots
 
@@ -102,6 +102,9 @@ class Sweep:
         configs = _drop_unused_options(configs)
         if self._shared_loras:
             configs = [_prepend_loras(config, self.config) for config in configs]
+            configs = share_experts(configs, len(self._shared_loras))
+        if any(axis.key == "lora_strength" for axis in self.axes):
+            configs = share_distilled_settings(configs)
         return [
             self._make_column(dict(enumerate(position)), config)
             for position, config in zip(positions, configs, strict=True)
@@ -273,19 +276,9 @@ def _prepend_loras(config: InferenceConfig, shared: InferenceConfig) -> Inferenc
     if "lora_strength" in shared.model_fields_set | config.model_fields_set:
         options["lora_strength"] = [lora.strength for lora in loras]
     if any(lora.expert for lora in loras):
-        options["lora_expert"] = _list_experts(loras)
+        combined = _update(_remove_options(config, _LORA_OPTIONS), options)
+        options["lora_expert"] = list_experts(combined, [lora.expert for lora in loras])
     return _update(config, options)
-
-
-def _list_experts(loras: Sequence[LoraOptions]) -> list[str]:
-    """List the expert of each LoRA, which follows from its name unless it was set."""
-    from demo_t2v.loaders.lora.files import find_lora_file  # imports torch
-
-    files = [find_lora_file(lora.source) for lora in loras]
-    return [
-        lora.expert or find_named_expert(file, files) or "both"
-        for lora, file in zip(loras, files, strict=True)
-    ]
 
 
 def _read_run_axis(path: Path, config: InferenceConfig) -> Axis:
