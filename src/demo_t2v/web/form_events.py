@@ -118,6 +118,8 @@ class FormEvents:
         """Warn about unknown words while the user types, and suggest a known prompt."""
         vocabulary = self.session.vocabulary
         assert vocabulary is not None
+        if self.session.get_model(None).has_lora:
+            return ["", gr.Button(visible=False)]
         text, motion = vocabulary.format_warning(prompt), ""
         with suppress(MotionPromptError):  # the user may still be typing
             words = extract_plain_text(

@@ -65,7 +65,7 @@ def _describe_prompts(
     model: ServedModel, request: GenerationRequest, jobs: Sequence[Job], config: ResolvedConfig
 ) -> Iterator[str]:
     """Describe the words that the model does not know or cannot show."""
-    if vocabulary := model.vocabulary:
+    if (vocabulary := model.vocabulary) and not model.has_lora:
         tokens = getattr(model.pipeline, "motion_words", ())
         for job in (job.with_substitutes_applied for job in jobs):
             yield vocabulary.format_warning(job.prompt)

@@ -48,6 +48,11 @@ class ServedModel:
         """The model's training vocabulary, if it has one."""
         return getattr(self.pipeline, "vocabulary", None)
 
+    @property
+    def has_lora(self) -> bool:
+        """True if the model uses a LoRA, which may have learned words outside the vocabulary."""
+        return self.info.has_merged_lora or any(lora.strength for lora in self.config.loras)
+
     def check_request(self, request: GenerationRequest) -> None:
         """Raise UserError if the model cannot generate a request, without using the pipeline."""
         strength = request.motion_strengths[-1]
