@@ -1,6 +1,7 @@
 """Distilled LTX weights and LoRAs get the noise levels and the defaults of their authors."""
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,10 @@ from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.inference.request import resolve_request
 from demo_t2v.inference.upgrades import was_corrected
 from demo_t2v.weights.checkpoint_defaults import is_distillation_lora
+from demo_t2v.weights.resolve import resolve_for_config
 from helpers import in_process
 from helpers.community_files import save_lora
+from helpers.tiny_ltx2 import save_ltx2
 from helpers.tiny_video_models import ltx_components
 
 LEVELS = [1, 0.9937, 0.9875, 0.9812, 0.975, 0.9094, 0.725, 0.4219, 0]
@@ -95,6 +98,21 @@ def test_levels_follow_the_lora_of_a_reused_model() -> None:
     loaded: dict[str, Any] = {}
     requests = [make_request(lora=lora, **EIGHT_STEPS) for lora in (None, LORA, None)]
     assert [has_fixed_levels(request, loaded) for request in requests] == [False, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["distilled", "dev"])
+def test_ltx2_file_decides_the_schedule_of_the_other_kind_of_model(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    model = save_ltx2(tmp_path / "model", distilled=name == "dev")
+    (weights,) = model.glob("transformer/*.safetensors")
+    file = shutil.copy(weights, tmp_path / f"ltx-2-19b-{name}.safetensors")
+    config = InferenceConfig(model=str(model), transformer=str(file), guidance_scale=2)
+    runner = plan_and_load(resolve_for_config(config), config)
+    arguments = runner.pipeline.get_call_arguments(runner.config)
+    assert ("flow_shift" in arguments, "sigmas" in arguments) == (name == "dev", name != "dev")
+    assert "Set --steps to 8" not in caplog.text
 
 
 def test_stochastic_sampling_still_follows_the_seed() -> None:
