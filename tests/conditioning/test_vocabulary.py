@@ -10,6 +10,7 @@ import torch
 
 from demo_t2v.conditioning.vocabulary import MAX_WORDS, Vocabulary, VocabularyError
 from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.lora.demo import add_lora
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import build_vocabulary
@@ -98,6 +99,30 @@ def test_motion_prompts_are_checked(
     monkeypatch.setattr(tiny_pipeline, "motion_words", {"hop": torch.zeros(1, 24)})
     tiny_pipeline.encode_prompt("a frog falls", "0: a frog jumps; 2: <hop>; 3: it jumps", fps=8)
     assert [line.partition(".")[0] for line in caplog.messages] == [f"{UNKNOWN} jumps"]
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [
+        ("--model tiny --lora lora", False),
+        ("--model lora", False),
+        ("--model tiny --lora lora --lora-strength 0", True),
+    ],
+)
+@pytest.mark.slow
+def test_only_a_video_without_a_lora_warns(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, options: str, warns: bool
+) -> None:
+    pipeline = DemoPipeline.from_pretrained("tiny")
+    add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=2)
+    for name, weight in pipeline.unet.named_parameters():
+        if "lora_B" in name:
+            torch.nn.init.constant_(weight, 0.01)
+    pipeline.save_lora_weights(tmp_path / "lora")
+    words = ("generate", "a man does jumping jacks", "--steps", 1, "--frames", 4)
+    done = in_process.run(tmp_path, *words, *options.split())
+    assert done.returncode == 0, done.stderr
+    assert ("not trained on" in caplog.text + done.stderr) == warns
 
 
 def test_round_trip_size_limit_and_invalid_file(tmp_path: Path) -> None:
