@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.data.video import read_video
-from demo_t2v.loaders.base_model import RECORD_KEY
+from demo_t2v.loaders.lora_record import RECORD_KEY
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from helpers import in_process
 from helpers.program import assert_one_line

@@ -11,14 +11,10 @@ from safetensors.torch import load_file
 
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.run_folder import LORA_WEIGHTS
-from demo_t2v.loaders.base_model import (
-    CUSTOM,
-    get_public_base_name,
-    read_base_model,
-    read_lora_record,
-)
+from demo_t2v.loaders.base_model import CUSTOM, get_public_base_name, read_base_model
 from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.lora_record import read_lora_record
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.trainer import train
 from helpers import in_process, stages

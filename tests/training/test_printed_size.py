@@ -9,7 +9,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video, write_video
 from demo_t2v.inference.synthetic.limits import warn_about_size
-from demo_t2v.loaders.base_model import LoraRecord
+from demo_t2v.loaders.lora_record import LoraRecord
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 

@@ -25,8 +25,9 @@ from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.inference.synthetic.default_model import select_default_model
-from demo_t2v.loaders.base_model import LoraRecord, identify_built_in_model
+from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.loaders.lora_record import LoraRecord
 from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.training_runs import Checkpoint
 from demo_t2v.synthetic.prompts.grammar import get_grammar

@@ -2,7 +2,7 @@
 
 LoRA and motion token files record their base model in the safetensors metadata under
 `METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model. A
-trained LoRA also stores a `LoraRecord` under `RECORD_KEY`.
+trained LoRA also stores a `LoraRecord`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from pydantic import BaseModel, PositiveFloat, PositiveInt
-
 from demo_t2v.conditioning.motion_tokens import MOTION_TOKEN_WEIGHTS
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ModelError
@@ -30,6 +28,7 @@ from demo_t2v.loaders.adapted import get_base_model_folder
 from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 from demo_t2v.loaders.fingerprint import fingerprint_weights
 from demo_t2v.loaders.lora_names import LORA_FILE_NAMES
+from demo_t2v.loaders.lora_record import read_lora_record
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.training_runs import has_source_weights
@@ -45,8 +44,6 @@ _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
 _FILE_NAMES: Final = (*LORA_FILE_NAMES, MOTION_TOKEN_WEIGHTS)
 _HUB_SNAPSHOT: Final = re.compile(r"/models--(?P<owner>[^/]+?)--(?P<name>[^/]+)/snapshots/[^/]+$")
 _log = logging.getLogger(__name__)
-
-RECORD_KEY: Final = "demo_t2v_training"
 
 
 @dataclass(frozen=True)
@@ -244,31 +241,3 @@ def _suggest_fix(base: BaseModelRecord) -> str:
     if base.name == CUSTOM:
         return "Pass its base model with `--model`."
     return f'Use `--model {base.name}`, or `from_pretrained("{base.name}")` in Python.'
-
-
-class LoraRecord(BaseModel, frozen=True):
-    """How a LoRA was trained. Users share LoRAs, so no field may hold a local path."""
-
-    base: str
-    """A built-in name, a Hub ID, or else the name of the base model's folder."""
-    base_fingerprint: str
-    """The result of `fingerprint_lora_base` for the base model."""
-    step: int
-    frames: PositiveInt
-    height: PositiveInt
-    width: PositiveInt
-    fps: PositiveFloat
-    """The frame rate at which videos move as fast as the training clips."""
-
-    def to_metadata(self) -> dict[str, str]:
-        """Return the safetensors metadata that stores this record."""
-        return {RECORD_KEY: self.model_dump_json()}
-
-
-def read_lora_record(file: Path) -> LoraRecord | None:
-    """Return the record of a LoRA file, or None if it has no valid record."""
-    try:
-        metadata = read_safetensors_header(file)[0]["__metadata__"]
-        return LoraRecord.model_validate_json(metadata[RECORD_KEY])
-    except (OSError, ValueError, LookupError, TypeError):
-        return None

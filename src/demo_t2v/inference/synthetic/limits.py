@@ -18,8 +18,9 @@ from demo_t2v.config.inference import ResolvedConfig, get_flag
 from demo_t2v.core.errors import SpeedError, UserError
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.jobs import Job
-from demo_t2v.loaders.base_model import LoraRecord, identify_built_in_model, read_lora_record
+from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.built_in import BUILT_IN
+from demo_t2v.loaders.lora_record import LoraRecord, read_lora_record
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
 from demo_t2v.weights.model import ModelInfo

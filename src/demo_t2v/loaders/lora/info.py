@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.errors import ModelError
-from demo_t2v.loaders.base_model import LoraRecord, find_built_in_base, read_lora_record
+from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora.demo_keys import is_motion_key
 from demo_t2v.loaders.lora.files import DOWN, find_lora_file, is_lora, read_lora
+from demo_t2v.loaders.lora_record import LoraRecord, read_lora_record
 from demo_t2v.loaders.sources import HUB_ID, OFFICIAL_REPOSITORIES
 
 _DEFAULT_FPS: Final = 8
