@@ -45,6 +45,7 @@ EMA_WEIGHTS: Final = "average.safetensors"
 LORA_WEIGHTS: Final = "pytorch_lora_weights.safetensors"
 OPTIMIZER_STATE: Final = "optimizer.safetensors"
 DEEPSPEED_STATE: Final = "deepspeed"
+PRUNED_MARKER: Final = ".pruned"
 _CHECKPOINTS_FOLDER: Final = "checkpoints"
 _STEP_NAME: Final = re.compile(r"\d{8,}")
 _TRAINING_STATE: Final = (
@@ -240,3 +241,8 @@ def contains_only_lora(folder: Path) -> bool:
     """Return True if only a checkpoint's LoRA file is left, apart from the user's own files."""
     has_state = any(any(folder.glob(pattern)) for pattern in _TRAINING_STATE)
     return not has_state and any(folder.glob(LORA_WEIGHTS))
+
+
+def is_pruned(folder: Path) -> bool:
+    """Return True if pruning has left only a checkpoint's LoRA, which the next save deletes."""
+    return contains_only_lora(folder) and (folder / PRUNED_MARKER).exists()

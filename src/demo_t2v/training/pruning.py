@@ -23,11 +23,10 @@ from typing import Final
 
 from demo_t2v.core.errors import is_out_of_space
 from demo_t2v.core.free_space import get_free_space
-from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, contains_only_lora, parse_step
+from demo_t2v.core.run_folder import LORA_WEIGHTS, PRUNED_MARKER, RunFolder, is_pruned, parse_step
 from demo_t2v.training.checkpoint_validation import list_problems
 from demo_t2v.training.config import TrainConfig
 
-_PRUNED_MARKER: Final = ".pruned"
 _SIZE_MARGIN: Final = 1.1
 """The free space that a save should find, as a multiple of the latest checkpoint's size."""
 _log = logging.getLogger(__name__)
@@ -60,7 +59,7 @@ class CheckpointPruner:
     def measure_deletable(self) -> int:
         """Return the bytes that `free_disk_space` can free."""
         deletable = self._list_unprotected(self._keep_last_on_full_disk, self.config.keep_every)
-        deletable.update(filter(_is_pruned_lora, self.run.list_step_folders()))
+        deletable.update(filter(is_pruned, self.run.list_step_folders()))
         return sum(measure_size(folder) for folder in deletable if not is_link(folder))
 
     def suggest_pruning(self, step: int) -> str:
@@ -98,7 +97,7 @@ class CheckpointPruner:
 
     def delete_pruned_loras(self, after: int = 0) -> None:
         """Delete the LoRA files that pruning left behind at the steps after `after`."""
-        for folder in filter(_is_pruned_lora, self.run.list_step_folders()):
+        for folder in filter(is_pruned, self.run.list_step_folders()):
             if parse_step(folder) > after:
                 shutil.rmtree(folder, ignore_errors=True)
 
@@ -140,10 +139,6 @@ def is_link(folder: Path) -> bool:
     return folder.resolve() != folder.parent.resolve() / folder.name
 
 
-def _is_pruned_lora(folder: Path) -> bool:
-    return contains_only_lora(folder) and (folder / _PRUNED_MARKER).exists()
-
-
 def measure_size(folder: Path) -> int:
     """Return the total size of the files in a folder, in bytes."""
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
@@ -156,8 +151,8 @@ def _delete_checkpoint(folder: Path) -> None:
     partial = folder.with_name(f".{folder.name}.partial")
     if (folder / LORA_WEIGHTS).exists():
         partial.mkdir(exist_ok=True)
-        (folder / _PRUNED_MARKER).touch()
-        for path in [p for p in folder.iterdir() if p.name not in (LORA_WEIGHTS, _PRUNED_MARKER)]:
+        (folder / PRUNED_MARKER).touch()
+        for path in [p for p in folder.iterdir() if p.name not in (LORA_WEIGHTS, PRUNED_MARKER)]:
             path.rename(partial / path.name)
     else:
         folder.rename(partial)
