@@ -300,7 +300,7 @@ def test_late_rejection_deletes_only_a_new_config(one, flat_folder, tmp_path, ex
 
 
 def test_duplicate_command_keeps_the_active_config(one, flat_folder, tmp_path, monkeypatch):
-    monkeypatch.setattr("demo_t2v.training.run_lock.try_lock", lambda _: False)
+    monkeypatch.setattr("demo_t2v.core.folder_lock.try_lock", lambda _: False)
     done = in_process.run(tmp_path, "train", "--clips", one, "--model", flat_folder)
     assert "Another training run is using" in done.stderr
     assert (tmp_path / "runs/one.yaml").exists()
