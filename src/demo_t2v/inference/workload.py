@@ -102,6 +102,8 @@ class Workload:
     """A cache of the last loaded model, keyed by load options. It can be shared by workloads."""
     will_reuse: bool = field(default=False, kw_only=True)
     """Whether later workloads share `loaded`, as in interactive mode."""
+    on_loaded: Callable[[], None] = field(default=lambda: None, kw_only=True)
+    """Called by `run` after the model has been loaded, and before any video is recorded."""
 
     @classmethod
     def prepare(
@@ -289,6 +291,7 @@ class Workload:
             runner = self._load(observer)
             from demo_t2v.inference.result_writing import write_result  # imports torch
 
+        self.on_loaded()
         if self.plan.replaced or self.plan.marker:  # only now, as the model might not have loaded
             self.coordinator.run_on_main(self._set_videos_aside)
 
@@ -332,7 +335,9 @@ class Workload:
             self.folder, self.plan, self.config, lambda: moved.update(self._set_videos_aside())
         )
         try:
-            for kind, entry in outcomes:
+            for number, (kind, entry) in enumerate(outcomes):
+                if number == 0:
+                    self.on_loaded()
                 self._add_steps(observer, self.config.num_inference_steps)
                 self._record_outcome(observer, kind, entry)
         except Exception:  # the actors load the model only after the videos have been set aside
