@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 
 import torch
@@ -20,6 +19,7 @@ from safetensors import SafetensorError, safe_open
 
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_exports import list_export_steps
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,
@@ -32,8 +32,7 @@ from demo_t2v.loaders.lora.info import LoraInfo
 from demo_t2v.loaders.lora_record import read_lora_record
 from demo_t2v.loaders.training_runs import Checkpoint
 from demo_t2v.loaders.weight_variants import list_component_weight_files
-from demo_t2v.training.config_record import TrainedSettings, read_history, read_recorded_config
-from demo_t2v.training.metrics import read_records
+from demo_t2v.training.config_record import TrainedSettings, read_history
 
 
 @dataclass(frozen=True)
@@ -90,7 +89,7 @@ def _iter_outputs(root: Path, is_lora: bool) -> Iterator[RunOutput]:
         for checkpoint in run.list_step_folders():
             step = parse_step(checkpoint)
             yield RunOutput(checkpoint, run, step, _cut(history, step))
-        steps = _list_export_steps(run, history)
+        steps = list_export_steps(run)
         record = read_lora_record(run.final / LORA_WEIGHTS) if is_lora else None
         for step in [record.step] if record else steps[-1:]:
             if not _has_weights(run.get_checkpoint(step)):
@@ -127,16 +126,6 @@ def _read_history(run: RunFolder) -> list[TrainedSettings]:
 
 def _cut(history: Sequence[TrainedSettings], step: int) -> list[TrainedSettings]:
     return [entry for entry in history if entry.step < step]
-
-
-def _list_export_steps(run: RunFolder, history: Sequence[TrainedSettings]) -> list[int]:
-    """List the steps at which a run finished, and so exported a model."""
-    steps = [new.step for old, new in pairwise(history) if new.step >= old.values["num_steps"]]
-    logged = (record["step"] for record in read_records(run.metrics))
-    reached = max([0, *logged, *map(parse_step, run.list_step_folders())])
-    # Lowering `num_steps` finishes a stopped run without adding to its history.
-    last = read_recorded_config(run).get("num_steps", history[-1].values["num_steps"])
-    return [*steps, last] if history[-1].step < last <= reached else steps
 
 
 def _has_weights(checkpoint: Path) -> bool:

@@ -7,6 +7,7 @@ describe the rest of the model.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from demo_t2v.core.checkpoint_state import CheckpointState, SourceModel
 from demo_t2v.core.errors import ModelError, NewerFormatError
 from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.path_checks import path_exists
+from demo_t2v.core.run_exports import list_export_steps
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,
@@ -25,9 +27,11 @@ from demo_t2v.core.run_folder import (
     STATE_FILE,
     RunFolder,
     is_checkpoint,
+    parse_step,
 )
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.fingerprint import fingerprint_weights
+from demo_t2v.loaders.lora_record import read_lora_record
 
 
 @dataclass(frozen=True)
@@ -145,28 +149,47 @@ def is_training_output(path: Path) -> bool:
     return is_finished or is_checkpoint(path) or bool(list_checkpoint_models(path))
 
 
-def is_export_outdated(run: RunFolder, exported: Path) -> bool:
-    """Return True if a run has trained further since it wrote `exported`, a file in `final/`.
+def find_export_step(run: RunFolder, exported: Path) -> int | None:
+    """Return the training step of `exported`, a file in `final/`, or None if it is unknown."""
+    if exported.suffix == ".safetensors" and (record := read_lora_record(exported)):
+        return record.step
+    if steps := list_export_steps(run):
+        # An extended run may have been killed between its last checkpoint and the export.
+        is_missed = len(steps) > 1 and _is_saved_after(run.get_checkpoint(steps[-1]), exported)
+        return steps[-2] if is_missed else steps[-1]
+    for folder in run.list_step_folders():  # without records, the latest readable state decides
+        with suppress(OSError, ValueError):
+            is_last = CheckpointState.read(folder).finished
+            return parse_step(folder) if is_last and not _is_saved_after(folder, exported) else None
+    return None
 
-    The latest checkpoint with a readable state decides. If it is the run's last step but is newer
-    than the file, the run was extended and then stopped before it could export.
+
+def _is_saved_after(checkpoint: Path, exported: Path) -> bool:
+    state = checkpoint / STATE_FILE
+    return state.is_file() and state.stat().st_mtime > exported.stat().st_mtime
+
+
+def is_ahead_of_export(checkpoint: Path, run: RunFolder, exported: Path) -> bool:
+    """Return True if a run's checkpoint has more steps than `exported`, a file in `final/`.
+
+    An export of an unknown step counts as earlier, unless no checkpoint has kept its state.
     """
-    for folder in run.list_step_folders():
-        try:
-            state = CheckpointState.read(folder)
-        except (OSError, ValueError):
-            continue
-        is_newer = (folder / STATE_FILE).stat().st_mtime > exported.stat().st_mtime
-        return is_newer or not state.finished
-    return False
+    step = find_export_step(run, exported)
+    if step is None:
+        return any((folder / STATE_FILE).is_file() for folder in run.list_step_folders())
+    return parse_step(checkpoint) > step
 
 
 def find_latest_file(run: RunFolder, names: Sequence[str]) -> Path | None:
-    """Return a run's latest file with one of `names`, such as its LoRA, or None if it has none."""
+    """Return the file of one of `names`, such as a LoRA, that has the most steps in a run.
+
+    On a tie, the file in `final/` is returned. The result is None if the run has no such file.
+    """
     exported = _find_first_file([run.final], names)
-    if exported is not None and not is_export_outdated(run, exported):
-        return exported
-    return _find_first_file(run.list_step_folders(), names) or exported
+    saved = _find_first_file(run.list_step_folders(), names)
+    if exported and saved:
+        return saved if is_ahead_of_export(saved.parent, run, exported) else exported
+    return exported or saved
 
 
 def _find_first_file(folders: Sequence[Path], names: Sequence[str]) -> Path | None:
@@ -175,11 +198,10 @@ def _find_first_file(folders: Sequence[Path], names: Sequence[str]) -> Path | No
 
 
 def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoint | Path:
-    """Return the checkpoint at `path`, or the latest weights if `path` is a training run.
+    """Return the checkpoint at `path`, or the weights with the most steps if `path` is a run.
 
-    For a run, the result is the `final` model folder, unless training was resumed after that folder
-    was written. If `prefer_checkpoint` is True, a checkpoint with the same weights is preferred
-    over `final`. Corrupt checkpoints are skipped with a warning.
+    On a tie, the result is the `final` model folder, or the checkpoint if `prefer_checkpoint` is
+    True. Corrupt checkpoints are skipped with a warning.
 
     Raises:
         ModelError: If there is no readable checkpoint and no final model.
@@ -194,12 +216,13 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
         except ModelError as error:
             errors.append(error)
     run = RunFolder(path)
-    if (run.final / MODEL_INDEX).is_file():
+    if (exported := run.final / MODEL_INDEX).is_file():
         if latest is None or not latest.is_complete_model:
             return run.final
-        # After a corrupt checkpoint was skipped, `latest` has older weights than the export.
-        use_checkpoint = prefer_checkpoint and not errors
-        if not use_checkpoint and not is_export_outdated(run, run.final / MODEL_INDEX):
+        wins_tie = prefer_checkpoint and find_export_step(run, exported) == parse_step(
+            latest.folder
+        )
+        if not (wins_tie or is_ahead_of_export(latest.folder, run, exported)):
             return run.final
     if latest is None:
         raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")

@@ -11,12 +11,14 @@ from typing import Final
 from demo_t2v.core.checkpoint_state import CheckpointState, SourceModel
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder, parse_step
+from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder, is_pruned, parse_step
 from demo_t2v.core.weight_files import check_weight_file
-from demo_t2v.loaders.training_runs import Checkpoint, has_source_weights, is_export_outdated
+from demo_t2v.loaders.training_runs import Checkpoint, find_export_step, has_source_weights
 from demo_t2v.weights.resolve import resolve
 
 MAX_CHECKPOINTS: Final = 4
+_MIN_GAP: Final = 0.05
+"""A checkpoint within this fraction of the run's steps of a later snapshot would look the same."""
 
 
 @dataclass(frozen=True)
@@ -56,23 +58,26 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
     is_lora = any((folder / LORA_WEIGHTS).is_file() for folder in (run.final, *folders))
     exported = run.final / (LORA_WEIGHTS if is_lora else MODEL_INDEX)
     has_final = exported.is_file()
-    folders = [folder for folder in folders if _is_usable(folder, is_lora)]
+    folders = [
+        folder for folder in folders if not is_pruned(folder) and _is_usable(folder, is_lora)
+    ]
     if not (folders or has_final):
         raise ModelError(
             f"{path} holds no checkpoint of a video model or LoRA. Pass the folder of a training "
             "run, such as runs/NAME, after it has saved a checkpoint."
         )
-    state, final = None, "final"
+    state = None
     with suppress(OSError, ValueError, IndexError):
         state = CheckpointState.read(folders[0])
-    steps = sorted(map(parse_step, folders))
-    end = max(steps, default=0)
-    if has_final and state and state.finished and not is_export_outdated(run, exported):
-        final = f"final (step {steps.pop()})"  # the last checkpoint has the same weights
-    intervals = MAX_CHECKPOINTS if end in steps else MAX_CHECKPOINTS + 1
-    snapshots = {f"step {n}": run.get_checkpoint(n) for n in _select_steps(steps, end / intervals)}
-    if has_final:
-        snapshots[final] = run.final
+    final_step = find_export_step(run, exported) if has_final else None
+    snapshots = {}
+    for step in _select_steps([*map(parse_step, folders)], final_step):
+        if step == final_step:
+            snapshots[f"final (step {step})"] = run.final
+        else:
+            snapshots[f"step {step}"] = run.get_checkpoint(step)
+    if has_final and final_step is None:
+        snapshots["final"] = run.final
     return RunSnapshots(snapshots, is_lora, state.get_source("base") if state else None)
 
 
@@ -95,10 +100,16 @@ def _is_usable(folder: Path, is_lora: bool) -> bool:
     return has_file
 
 
-def _select_steps(steps: Sequence[int], interval: float) -> list[int]:
-    """Select the steps nearest to the first `MAX_CHECKPOINTS` multiples of `interval`."""
-    chosen: list[int] = []
-    for number in range(min(MAX_CHECKPOINTS, len(steps))):
-        target = (MAX_CHECKPOINTS - number) * interval
-        chosen.append(min((abs(step - target), step) for step in steps if step not in chosen)[1])
-    return sorted(chosen)
+def _select_steps(saved: Sequence[int], final_step: int | None) -> list[int]:
+    """Select `final_step` and up to `MAX_CHECKPOINTS` evenly spaced other steps, in order."""
+    chosen = [] if final_step is None else [final_step]
+    end = max([*saved, *chosen], default=0)
+    interval = end / (MAX_CHECKPOINTS + 1 if end == final_step else MAX_CHECKPOINTS)
+    for multiple in range(MAX_CHECKPOINTS, 0, -1):
+        if others := [step for step in saved if step not in chosen]:
+            chosen.append(min((abs(step - multiple * interval), step) for step in others)[1])
+    distinct: list[int] = []
+    for step in sorted(chosen, reverse=True):
+        if not distinct or step == final_step or distinct[-1] - step > _MIN_GAP * end:
+            distinct.append(step)
+    return distinct[::-1]
