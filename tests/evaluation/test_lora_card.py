@@ -1,6 +1,7 @@
 """Tests for `info` and `card` on a LoRA."""
 
 import json
+import re
 import shlex
 import shutil
 from pathlib import Path
@@ -100,6 +101,37 @@ def test_card_has_a_working_command_and_no_local_path(
     other = run / "checkpoints/00000001"
     refused = in_process.run(tmp_path, "card", other, "--samples", "videos")
     assert_one_line(refused, 2, "contains no videos generated")
+
+
+def test_examples_use_the_strength_of_the_samples(
+    run: Path, flat_folder: Path, tmp_path: Path
+) -> None:
+    lora = shutil.copytree(run / "final", tmp_path / "lora")
+    assert not re.search("strength|set_adapters", write_card(lora).text)
+    options = "--model", flat_folder, "--lora", lora, "--lora-strength", 0.3, "--steps", 1
+    assert in_process.run(tmp_path, "generate", "a car", *options, "--out", "out").returncode == 0
+    shell, python = write_card(lora, "--samples", "out").text.split("```")[1::2]
+    assert "--lora-strength 0.3" in shell
+    for placeholder, folder in (("BASE", flat_folder), ("FOLDER", lora)):
+        python = python.replace(placeholder, folder.as_posix())
+    names: dict[str, Any] = {}
+    exec(python.removeprefix("python").partition("video =")[0], names)
+    layers = [layer for layer in names["pipe"].unet.modules() if hasattr(layer, "lora_A")]
+    assert {round(x.scaling["lora"] * x.r["lora"] / x.lora_alpha["lora"], 6) for x in layers} == {
+        0.3
+    }
+
+
+def test_run_folder_needs_a_current_export(run: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(run, tmp_path / "run")
+    copy_lora(run, copy / "final" / LORA_WEIGHTS, step=1)
+    refused = in_process.run(tmp_path, "card", "run")
+    assert_one_line(refused, 2, "has trained further")
+    for command, step in zip(re.findall("`demo-t2v (.+?)`", refused.stderr), (2, 1), strict=True):
+        folder = command.partition(" ")[2].strip("'\"")
+        assert f"| training step | {step} |" in write_card(tmp_path / folder).text
+    shutil.rmtree(copy / "checkpoints/00000002")
+    assert "| training step | 1 |" in write_card(copy).text
 
 
 def test_card_links_a_base_on_the_hub(run: Path, tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """`--model`, `--lora` and `compare --run` agree on a training run's latest weights."""
 
+import json
 import os
 from pathlib import Path
 
@@ -8,7 +9,9 @@ import torch
 from safetensors.torch import save_file
 
 from demo_t2v.core.checkpoint_state import CheckpointState, TrainState
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE, RunFolder
+from demo_t2v.evaluation.model_card import ModelCardInfo, write_model_card
 from demo_t2v.loaders.lora.files import find_lora_file
 from demo_t2v.loaders.training_runs import Checkpoint, find_latest_weights
 from demo_t2v.weights.run_snapshots import read_run_snapshots
@@ -76,3 +79,47 @@ def test_corrupt_state_does_not_hide_that_training_was_resumed(tmp_path):
     (run.get_checkpoint(20) / STATE_FILE).write_text("{")
     assert find_latest_weights(tmp_path).folder == run.get_checkpoint(10)
     assert find_lora_file(tmp_path).parent == run.get_checkpoint(20)  # its LoRA is intact
+
+
+def write_records(run: RunFolder, commands: dict[int, int], num_steps: int, logged: int) -> None:
+    """Record the training commands, given as their first steps and their `num_steps`."""
+    history = [{"step": step, "values": {"num_steps": end}} for step, end in commands.items()]
+    run.history.write_text(json.dumps(history))
+    run.effective_config.write_text(f"num_steps: {num_steps}")
+    run.metrics.write_text(f'{{"step": {logged}}}\n{{"ste')
+
+
+@pytest.mark.parametrize(
+    ("commands", "num_steps", "logged", "exported_at", "step"),
+    [
+        pytest.param({0: 30}, 30, 30, 30, 30, id="the last checkpoint was deleted"),
+        pytest.param({0: 20, 20: 30}, 30, 30, 30, 30, id="also after an extension"),
+        pytest.param({0: 30, 30: 50}, 50, 40, 30, 30, id="also after a stopped extension"),
+        pytest.param({0: 20}, 20, 20, 0, 20, id="a copy with other times"),
+        pytest.param({0: 50}, 20, 20, 30, 20, id="num_steps was lowered"),
+        pytest.param({0: 10, 10: 50}, 50, 25, 30, 10, id="a copy of a stopped extension"),
+        pytest.param({0: 10, 10: 20}, 20, 20, 10, 10, id="killed before the second export"),
+    ],
+)
+def test_run_stands_for_its_weights_with_the_most_steps(
+    tmp_path, commands, num_steps, logged, exported_at, step
+):
+    run = write_run(tmp_path, num_steps == 20, exported_at)
+    write_records(run, commands, num_steps, logged)
+    checkpoint = run.get_checkpoint(20)
+    latest = run.final if step >= 20 else checkpoint
+    for to_train, expected in ((False, latest), (True, run.final if step > 20 else checkpoint)):
+        model = find_latest_weights(tmp_path, prefer_checkpoint=to_train)
+        assert (model.folder if isinstance(model, Checkpoint) else model) == expected
+    assert find_lora_file(tmp_path).parent == latest
+    snapshots = read_run_snapshots(tmp_path).snapshots
+    assert snapshots[f"final (step {step})"] == run.final
+    assert [*snapshots.values()][-1] == latest
+
+
+def test_card_refuses_the_outdated_export_of_a_full_model(tmp_path):
+    run = write_run(tmp_path, finished=False, exported_at=10)
+    write_records(run, {0: 10, 10: 50}, 50, 20)
+    (run.final / LORA_WEIGHTS).unlink()
+    with pytest.raises(EvaluationError, match=r"trained further.*00000020"):
+        write_model_card(tmp_path, ModelCardInfo())

@@ -13,7 +13,7 @@ from demo_t2v.config.metavars import PathMetavar
 def card(
     folder: Annotated[
         Path,
-        typer.Argument(help="Model folder, LoRA folder or file, or a run folder for its final/."),
+        typer.Argument(help="Model folder, LoRA folder or file, or a finished run's folder."),
     ],
     repo: Annotated[
         str | None, typer.Option(metavar="ORG/NAME", help="Hub repository ID of the model.")

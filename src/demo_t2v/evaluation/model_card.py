@@ -34,7 +34,12 @@ from demo_t2v.loaders.fingerprint import compute_fingerprint, hash_file
 from demo_t2v.loaders.lora.files import is_lora
 from demo_t2v.loaders.lora.info import LoraInfo
 from demo_t2v.loaders.sources import HUB_ID, OFFICIAL_REPOSITORIES
-from demo_t2v.loaders.training_runs import list_checkpoint_models
+from demo_t2v.loaders.training_runs import (
+    Checkpoint,
+    find_latest_file,
+    find_latest_weights,
+    list_checkpoint_models,
+)
 from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
@@ -78,7 +83,7 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
     """Write a card into a model's or LoRA's folder, with a contact sheet of any sample videos.
 
     Args:
-        folder: The model folder, a LoRA file or its folder, or a run folder for its `final/`.
+        folder: The model folder, a LoRA file or its folder, or a finished run's folder.
         info: Details to include in the card.
         overwrite: Replace existing files.
 
@@ -129,6 +134,7 @@ def _find_weights(path: Path) -> Path:
     if (path / MODEL_INDEX).exists():
         return path
     if RunFolder(path).final.is_dir():
+        _check_final_is_latest(RunFolder(path))
         return RunFolder(path).final
     if checkpoints := list_checkpoint_models(path):
         command = join_command(["demo-t2v", "card", str(checkpoints[0])])
@@ -145,6 +151,23 @@ def _find_weights(path: Path) -> Path:
             f"`{join_command(['demo-t2v', 'card', out])}`."
         )
     return path
+
+
+def _check_final_is_latest(run: RunFolder) -> None:
+    """Raise EvaluationError if the run folder stands for a checkpoint instead of `final/`."""
+    if (run.final / LORA_WEIGHTS).is_file():
+        latest = (find_latest_file(run, [LORA_WEIGHTS]) or run.final / LORA_WEIGHTS).parent
+    elif (run.final / MODEL_INDEX).is_file():
+        found = find_latest_weights(run.path)
+        latest = found.folder if isinstance(found, Checkpoint) else found
+    else:
+        return
+    if latest != run.final:
+        newer, older = (join_command(["demo-t2v", "card", str(f)]) for f in (latest, run.final))
+        raise EvaluationError(
+            f"The run in {run.path} has trained further since it wrote final/. Finish it, use its "
+            f"latest checkpoint with `{newer}`, or use the earlier weights with `{older}`."
+        )
 
 
 def _choose_name(folder: Path, info: ModelCardInfo) -> str:
@@ -198,6 +221,9 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
         source += f"/{lora.file.name}"
     options = ["--model", base, "--lora", source, *lora.list_generate_options()]
     samples = _find_samples(lora.file, info.samples, of_lora=True) if info.samples else []
+    strength = _get_lora_strength(samples)
+    if strength != 1:
+        options += ["--lora-strength", str(strength)]
     built_in = BUILT_IN.get(lora.model or "") if samples else None
     return {
         "metadata": build_front_matter(replace(info, base_model=hub_base), None, is_adapter=True),
@@ -207,11 +233,18 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
         # `from_pretrained` reads neither the official files nor the models of other families.
         "shows_python": lora.base is not None and base not in OFFICIAL_REPOSITORIES,
         "options": shlex.join(options),
+        "strength": strength,
         "samples": samples,
         "sample_settings": _select_sample_settings(
             samples, resolve(str(built_in)) if built_in else None
         ),
     }
+
+
+def _get_lora_strength(samples: Sequence[Mapping[str, Any]]) -> float:
+    """Return the strength of the samples' only LoRA, or 1 without samples."""
+    strength = samples[0]["settings"].get("lora_strength", 1) if samples else 1
+    return float(strength[0] if isinstance(strength, list) else strength)
 
 
 def build_front_matter(
