@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.data.clips.decoded import decode_videos
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -18,11 +19,11 @@ from demo_t2v.evaluation.extractors.video_encoders import I3D
 from demo_t2v.evaluation.folder_scores import FolderScorer, LabeledFolder, score_folders
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics import AMONG_REFERENCES, MOTION_SIMILARITY
-from demo_t2v.evaluation.motion_references import MotionReferences
+from demo_t2v.evaluation.motion_references import CHANGED_RUN_CLIPS, RUN_CLIPS, MotionReferences
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import read_results, save_results
-from demo_t2v.evaluation.run_clips import find_run_references
-from demo_t2v.evaluation.videos import VideoSource
+from demo_t2v.evaluation.run_clips import describe_real_folder, find_run_references
+from demo_t2v.evaluation.videos import VideoSource, list_videos
 from demo_t2v.training.config_record import ConfigRecord
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
@@ -305,9 +306,45 @@ def test_moved_run_uses_a_folder_only_if_it_has_the_trained_clips(tmp_path, flat
     shutil.rmtree("clips")
     write_clips("clips", slide(-2))
     assert find_run_references(RunFolder(Path("moved"))) is None
-    with patch.object(run_clips, "inform") as inform:
-        assert len(find_run_references(RunFolder(Path("run"))).clips) == 1
-    assert "changed since training" in inform.call_args.args[0]
+    changed = find_run_references(RunFolder(Path("run")))
+    assert len(changed.clips) == 1
+    assert CHANGED_RUN_CLIPS in measure([source(slide())], changed).figure.notes
+    assert describe_real_folder(RunFolder(Path("run")), tmp_path / "clips") == CHANGED_RUN_CLIPS
+    assert describe_real_folder(RunFolder(Path("run")), tmp_path) == ""
+
+
+def test_stored_scores_get_the_current_origin_of_their_references():
+    write_clips("clips", slide())
+    write_clips("videos", slide(seed=1))
+    for origin in ("", RUN_CLIPS, CHANGED_RUN_CLIPS, ""):
+        scorer = FolderScorer(FeatureExtractorConfig(), real=Path("clips"), real_origin=origin)
+        score_folders([LabeledFolder("videos", Path("videos"))], Path("out"), scorer)
+        report = Path("out/report.md").read_text("utf-8")
+        assert ("own" in report.replace("own measure", "").split()) == bool(origin)
+        assert ("changed since training" in report) == (origin == CHANGED_RUN_CLIPS)
+    assert not Path("out/.changed").exists()
+
+
+@pytest.mark.parametrize("name", ["{:05}.png", "frame_{}.jpg"])
+def test_one_folder_of_frames_is_one_video(name, monkeypatch):
+    Path("tram").mkdir()
+    for number, frame in enumerate(slide(length=12)):
+        Image.fromarray(frame).save(Path("tram", name.format(number)))
+    (clip,) = list_videos(Path("tram"))
+    assert measure([source(slide(length=12))], [clip]).figure.value > 0.9
+    monkeypatch.chdir("tram")
+    assert [video.name for video in list_videos(Path())] == ["tram"]
+    write_video(slide(), Path("a.mp4"), 8)
+    assert [video.name for video in list_videos(Path())] == ["a.mp4"]
+
+
+@pytest.mark.parametrize("names", [("1.png",), ("cat.png", "dog.png"), ("1.png", "2.png", "1.txt")])
+def test_folder_of_images_is_not_a_video(names):
+    Path("images").mkdir()
+    for name in names:
+        Image.fromarray(slide()[0]).save(Path("images", name), "PNG")
+    with pytest.raises(EvaluationError, match="contains no videos"):
+        list_videos(Path("images"))
 
 
 @pytest.mark.usefixtures("quick_models")
@@ -332,6 +369,7 @@ def test_compare_uses_the_clips_of_its_run_while_they_exist(tmp_path, flat_folde
     for file in Path("out").glob("report.*"):
         text = file.read_text("utf-8")
         assert "own measure" in text
+        assert "own training clips" in text
         assert clips.name not in text
         assert tmp_path.name not in text
     run(*command, "--real", "other")

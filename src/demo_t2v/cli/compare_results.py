@@ -31,7 +31,7 @@ def make_scorer(
     """Create the scorer, and check it while no time has been spent on generation."""
     from demo_t2v.data.video import ClipSamplingConfig
     from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
-    from demo_t2v.evaluation.run_clips import find_run_references
+    from demo_t2v.evaluation.run_clips import describe_real_folder, find_run_references
 
     configs = [work.config for work in workloads]
     frames, sampling = min(config.num_frames for config in configs), None
@@ -39,10 +39,11 @@ def make_scorer(
         fps = min(config.fps for config in configs)
         frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
         sampling = ClipSamplingConfig(frames, fps, resolution)
-    references = None
-    if run is not None and real is None:
-        references = find_run_references(find_run(run))
-    scorer = FolderScorer(networks, configs[0].device, real, sampling, references)
+    scorer = FolderScorer(networks, configs[0].device, real, sampling)
+    if run and real:
+        scorer.real_origin = describe_real_folder(find_run(run), real)
+    elif run:
+        scorer.references = find_run_references(find_run(run))
     if any(work.missing for work in workloads):
         scorer.check(frames)
     return scorer

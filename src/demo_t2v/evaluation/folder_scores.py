@@ -83,6 +83,9 @@ class FolderScorer:
     sampling: ClipSamplingConfig | None = None
     references: MotionReferences | None = None
     """The references of motion similarity. By default, they are selected from the real videos."""
+    real_origin: str = ""
+    """A note for the report on where the real videos come from."""
+    _real_rates: dict[str, float] | None = field(default=None, init=False)
     _measured_real: dict[VideoSource, MeasuredVideo] = field(default_factory=dict, init=False)
 
     @cached_property
@@ -93,39 +96,46 @@ class FolderScorer:
     def check(self, num_frames: int) -> None:
         """Check that videos of this length can be scored, before any time is spent on generation.
 
-        No network stays loaded. Raises UserError if the length, a network or the real folder is
+        No network stays loaded. Raises UserError if the length, a network or a real video is
         invalid.
         """
-        if self.real:
-            list_videos(self.real)
-        for metric in make_metrics(self.networks, self.real is not None, self.device)[0]:
-            if num_frames < metric.min_frames:
-                raise EvaluationError(
-                    f"The metric {metric.name} requires at least {metric.min_frames} frames, but "
-                    f"got {num_frames}. Increase --frames."
-                )
+        real = list_videos(self.real) if self.real else []
+        metrics = make_metrics(self.networks, self.real is not None, self.device)[0]
+        _check_length(metrics, num_frames)
+        self._check_real(metrics, real)
+        del metrics
         free_memory()
 
     def check_videos(self, sets: Sequence[VideoSet]) -> None:
         """Decode all videos, and raise EvaluationError if any is unreadable or too short."""
         metrics, sampling = self._metrics[0], self.sampling
-        compared = [metric for metric in metrics if metric.needs_real]
-        videos, real = [video for item in sets for video in item.videos], sets[0].real
-        if real and not compared and (references := self._select_references(sets[0])):
-            real = references.clips  # the others are never read
-        with report_phase("checking videos", len(videos) + len(real)) as advance:
-            # The length of the real videos only matters for metrics that need real videos.
-            real_sampling = sampling if compared else None
-            real_rates = check_videos(compared, real, real_sampling, lambda: advance(1))
+        videos = [video for item in sets for video in item.videos]
+        real_rates = self._check_real(metrics, sets[0].real)
+        with report_phase("checking videos", len(videos)) as advance:
             rates = check_videos(metrics, videos, sampling, lambda: advance(1))
         if sampling:
             has_fvd = any(is_fvd(metric.name) for metric in metrics)
-            warn_about_other_rates(rates | real_rates if compared else rates, sampling, has_fvd)
+            warn_about_other_rates(rates | real_rates, sampling, has_fvd)
+
+    def _check_real(
+        self, metrics: Sequence[Metric], real: Sequence[VideoSource]
+    ) -> dict[str, float]:
+        """Decode the real videos that will be used, once. Return the rates of those sampled."""
+        if real and self._real_rates is None:
+            compared = [metric for metric in metrics if metric.needs_real]
+            if not compared and (references := self._select_references(real)):
+                real = references.clips  # the others are never read
+            # The length of the real videos only matters for metrics that need real videos.
+            sampling = self.sampling if compared else None
+            with report_phase("checking the real videos", len(real)) as advance:
+                rates = check_videos(compared, real, sampling, lambda: advance(1))
+            self._real_rates = rates if compared else {}
+        return self._real_rates or {}
 
     def score(self, item: VideoSet) -> EvaluationResults:
         """Compute all metrics for a set of videos. Raises EvaluationError on failure."""
         metrics, not_computed = self._metrics
-        if references := self._select_references(item):
+        if references := self._select_references(item.real):
             metrics = [references.make_metric(item.videos, self.sampling), *metrics]
         else:
             not_computed = [_NO_REFERENCES, *not_computed]
@@ -157,7 +167,7 @@ class FolderScorer:
                 {str(r.get("name")): (r.get("prompt"), r.get("sha256")) for r in stored.videos},
             )
             real_hash = hash_videos(item.real) if uses_real else ""
-            references = self._select_references(item)
+            references = self._select_references(item.real)
             expected = (
                 (item.label, self._real_name, real_hash, self._collect_settings(item)),
                 {metric.name: metric.depends_on for metric in metrics}
@@ -168,13 +178,15 @@ class FolderScorer:
             is_equal = json.dumps(found, sort_keys=True) == json.dumps(expected, sort_keys=True)
             folder = item.videos[0].folder
             is_current = get_package_versions().items() <= stored.versions.items()
+            if references and (similarity := stored.estimates.get(MOTION_SIMILARITY)):
+                is_current &= references.has_current_notes(similarity)
             if is_equal and is_current and folder and folder.samefile(stored.folder):
                 return stored
         return None
 
-    def _select_references(self, item: VideoSet) -> MotionReferences | None:
-        if self.references is None and item.real:
-            self.references = MotionReferences.from_videos(item.real)
+    def _select_references(self, real: Sequence[VideoSource]) -> MotionReferences | None:
+        if self.references is None and real:
+            self.references = MotionReferences.from_videos(real, self.real_origin)
         return self.references
 
     @property
@@ -191,6 +203,15 @@ class FolderScorer:
             if name := videos[0].record.get("model"):
                 settings["model"] = get_public_name(name)
         return settings
+
+
+def _check_length(metrics: Sequence[Metric], num_frames: int) -> None:
+    for metric in metrics:
+        if num_frames < metric.min_frames:
+            raise EvaluationError(
+                f"The metric {metric.name} requires at least {metric.min_frames} frames, but got "
+                f"{num_frames}. Increase --frames."
+            )
 
 
 def score_folders(

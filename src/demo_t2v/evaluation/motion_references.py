@@ -40,9 +40,15 @@ _MAX_READ_SIZE: Final = 128
 """References are decoded with at most this shorter side, because the metric shrinks them anyway."""
 _PROBED_VIDEOS: Final = 9
 """Number of a column's videos that are decoded to find its typical length."""
+RUN_CLIPS: Final = "the references are the run's own training clips, not held-out clips"
+CHANGED_RUN_CLIPS: Final = (
+    "the references are the run's own clips, which have changed since training"
+)
+_ORIGINS: Final = (RUN_CLIPS, CHANGED_RUN_CLIPS)
 _LIMITS_NOTE: Final = (
-    "this is DEMO-T2V's own measure, which does not see blur or which way a subject faces, counts "
-    "camera motion as motion, and means little if the references share no motion"
+    "this is DEMO-T2V's own measure, which does not see blur or which way a subject faces, can "
+    "hide missing limb motion behind whole-body motion, counts camera motion as motion, and means "
+    "little if the references share no motion"
 )
 
 
@@ -74,21 +80,27 @@ class MotionReferences:
         total: The number of clips that they were selected from.
         are_training_clips: The clips are arrays of the frames that training sampled. A model learns
             the motion from frame to frame, so they get the frame rate of the generated videos.
+        origin: A note for the report on where the clips come from.
     """
 
     def __init__(
-        self, clips: Sequence[VideoSource], total: int, are_training_clips: bool = False
+        self,
+        clips: Sequence[VideoSource],
+        total: int,
+        are_training_clips: bool = False,
+        origin: str = "",
     ) -> None:
         self.clips = clips
         self._total = total
         self._are_training_clips = are_training_clips
+        self._origin = origin
         self._motions: dict[tuple[ClipSamplingConfig, float | None], _ReferenceMotions] = {}
 
     @classmethod
-    def from_videos(cls, videos: Sequence[VideoSource]) -> Self:
+    def from_videos(cls, videos: Sequence[VideoSource], origin: str = "") -> Self:
         """Select the references from the videos of `--real`."""
         selected = sorted(islice(iter_selection_order(len(videos)), MAX_REFERENCES))
-        return cls([videos[index] for index in selected], len(videos))
+        return cls([videos[index] for index in selected], len(videos), origin=origin)
 
     @cached_property
     def depends_on(self) -> dict[str, Any]:
@@ -100,6 +112,11 @@ class MotionReferences:
             "references": f"{len(hashes)} of {self._total}",
             "hash of the references": compute_short_hash(" ".join(hashes)),
         }
+
+    def has_current_notes(self, stored: Estimate) -> bool:
+        """Return True if a stored score of these clips states today's origin and limits."""
+        origins = [note for note in stored.notes if note in _ORIGINS]
+        return origins == ([self._origin] if self._origin else []) and _LIMITS_NOTE in stored.notes
 
     def make_metric(
         self, videos: Sequence[VideoSource], sampling: ClipSamplingConfig | None
@@ -168,7 +185,7 @@ class MotionReferences:
         return replace(summarize_mean(metric, scored), extra=extra, notes=[*notes, _LIMITS_NOTE])
 
     def _list_reference_notes(self, references: _ReferenceMotions) -> list[str]:
-        notes = []
+        notes = [self._origin] if self._origin else []
         if self._total > len(self.clips):
             notes.append(f"uses a seeded selection of {len(self.clips)} of {self._total:,} clips")
         if skipped := len(self.clips) - len(references.motions):

@@ -23,7 +23,9 @@ from demo_t2v.data.clips.whole_clips import Frames, read_clip, read_frame_size
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.evaluation.motion_references import (
+    CHANGED_RUN_CLIPS,
     MAX_REFERENCES,
+    RUN_CLIPS,
     MotionReferences,
     iter_selection_order,
     limit_read_size,
@@ -48,15 +50,12 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
     Returns None if the run was not trained on exactly one folder, or if its videos are gone.
     """
     recorded = read_recorded_config(run)
-    entries = recorded.get("train_dataset", [])
-    entries = entries if isinstance(entries, list) else [entries]
-    entries = [entry for entry in entries if entry.get("type") in _DATASET_TYPES]
-    if len(entries) > 1:
+    datasets, origin = _read_datasets(run, recorded)
+    if len(datasets) > 1:
         inform(f"The run was trained on several folders. {_REMEDY}")
-    if len(entries) != 1:
+    if len(datasets) != 1:
         return None
-    origin = _find_training_directory(run, Path(recorded["log_dir"]))
-    dataset = _read_dataset(entries[0], origin or Path())
+    dataset = datasets[0]
     exists = os.path.isdir(dataset.folder)  # noqa: PTH112 (also False without permission)
     has_changed = exists and _has_other_clips(run, dataset)
     # After a run has moved, a relative path may lead to an unrelated folder.
@@ -75,10 +74,28 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
     if not clips:
         inform(f"The run's clips in {dataset.folder} are images or are unreadable. {_REMEDY}")
         return None
-    change = ", which have changed since training" if has_changed else ""
-    inform(f"Motion similarity uses the run's clips in {dataset.folder}{change}.")
+    inform(f"Motion similarity uses the run's clips in {dataset.folder}.")
     total = total if len(clips) == MAX_REFERENCES else len(clips)
-    return MotionReferences(clips, total, are_training_clips=True)
+    note = CHANGED_RUN_CLIPS if has_changed else RUN_CLIPS
+    return MotionReferences(clips, total, are_training_clips=True, origin=note)
+
+
+def describe_real_folder(run: RunFolder, real: Path) -> str:
+    """Return the report's note if `real` is a folder that the run was trained on, or else ""."""
+    for dataset in _read_datasets(run, read_recorded_config(run))[0]:
+        with suppress(OSError):  # either folder may be missing
+            if real.samefile(dataset.folder):
+                return CHANGED_RUN_CLIPS if _has_other_clips(run, dataset) else RUN_CLIPS
+    return ""
+
+
+def _read_datasets(run: RunFolder, recorded: dict[str, Any]) -> tuple[list[_Dataset], Path | None]:
+    """Return the folder datasets of a run's config, and the directory in which it was trained."""
+    entries = recorded.get("train_dataset", [])
+    entries = entries if isinstance(entries, list) else [entries]
+    entries = [entry for entry in entries if entry.get("type") in _DATASET_TYPES]
+    origin = _find_training_directory(run, Path(recorded["log_dir"])) if entries else None
+    return [_read_dataset(entry, origin or Path()) for entry in entries], origin
 
 
 def _find_training_directory(run: RunFolder, log_dir: Path) -> Path | None:

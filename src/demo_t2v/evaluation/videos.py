@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cached_property
@@ -15,7 +16,7 @@ import numpy as np
 from demo_t2v.core.errors import EvaluationError, VideoError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
-from demo_t2v.data.file_types import VIDEO_EXTENSIONS
+from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
 from demo_t2v.data.folder import (
     find_frame_folders,
     get_media_type,
@@ -175,7 +176,8 @@ def list_videos(folder: Path) -> list[VideoSource]:
     """List the videos in a folder recursively, sorted by name.
 
     A subfolder of frames counts as one video. Preview images and tiled videos are skipped.
-    `folder` may also be a single video file. Prompts come from the `demo-t2v generate` manifest.
+    `folder` may also be a single video: a file, or a folder of numbered frames. Prompts come from
+    the `demo-t2v generate` manifest.
 
     Raises:
         EvaluationError: If the folder is unreadable or contains no videos.
@@ -195,6 +197,9 @@ def _scan_folder(folder: Path) -> list[VideoSource]:
     frame_folders = find_frame_folders(folder, files, video_files)
     if not video_files and not frame_folders:  # single frames are later reported as too short
         frame_folders = {file.parent for file in files if file.suffix.lower() == ".png"} - {folder}
+    if not video_files and not frame_folders and _are_numbered_frames(folder, files):
+        clip = folder if folder.name not in ("", "..") else folder.resolve()
+        files, frame_folders, folder = [], {clip}, clip.parent
     others = {file for file in files if file.parent not in frame_folders} - video_files
     warn_about_unused_files(
         folder, sort_paths(file for file in others if not is_contact_sheet(file.name))
@@ -222,6 +227,15 @@ def _scan_folder(folder: Path) -> list[VideoSource]:
             "frames."
         )
     return videos
+
+
+def _are_numbered_frames(folder: Path, files: Sequence[Path]) -> bool:
+    """Return True if the images in `folder` differ only in a number, and have no captions."""
+    own = [file for file in files if file.parent == folder]
+    images = [file for file in own if file.suffix.lower() in IMAGE_EXTENSIONS]
+    patterns = {re.sub(r"\d+", "0", file.name) for file in images}
+    has_captions = not {*own}.isdisjoint(file.with_suffix(".txt") for file in images)
+    return len(images) > 1 and len(patterns) == 1 and not has_captions
 
 
 def _read_rate_and_encoding(entry: Mapping[str, Any]) -> tuple[float, str]:
