@@ -4,6 +4,8 @@ import csv
 import re
 import shlex
 import shutil
+import subprocess
+import sys
 from html import escape
 from pathlib import Path
 from unittest.mock import patch
@@ -160,7 +162,7 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
     assert_one_line(in_process.run(work, "compare", "a car", "--run=run", vary), 2, "36 comb")
     if lora:
         done = run(work, "compare 'a car' --steps 1 --run run --vary lora_strength=0,1 --out out")
-        assert "base: 1 reused" in done.stderr
+        assert done.stderr.count(": 1 reused") == 4
         assert list_columns(work / "out") == [
             "base",
             *(f"{step}, lora-strength=1" for step in ("step 1", "step 2", "final (step 3)")),
@@ -209,12 +211,14 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
         ("--vary lora_strength=0.5,1", "give the same videos"),
         ("--vary frames=4,1", "at least 2 frames"),
         ("--vary seed=1,2 --real missing", "missing"),
+        ("--vary seed=1,2 --real empty.mp4", "empty.mp4"),
         ("--vary seed=1,2 --real model --out model", "would count as real videos"),
         ("--vary seed=1,2 --real .", "would count as real videos"),
         ("--vary seed=1,2 --out video.mp4", "needs a local output folder"),
     ],
 )
 def test_bad_input_is_refused_before_generation(work, options, message):
+    (work / "empty.mp4").touch()
     done = in_process.run(work, "compare", *shlex.split(f"{COMMON} {options}"))
     assert done.returncode == 2, done.stderr
     assert message in done.stderr.splitlines()[-1]
@@ -271,6 +275,58 @@ def test_columns_keep_the_same_seeds_after_rows_move(work):
     again, messages = list_seeds("1,2,3")
     assert again == seeds
     assert "generated" not in messages
+
+
+@pytest.mark.parametrize("video_format", ["mp4", pytest.param("png", marks=pytest.mark.slow)])
+def test_videos_are_reused_under_a_new_column_name(work, video_format):
+    line = f"compare 'a car' --model model --frames 2 --format {video_format} --out out"
+    run(work, f"{line} --steps 1 --vary seed=1,2")
+    done = run(work, f"{line} --vary seed=1,2 --vary steps=1,2")
+    assert re.findall(r"(.*): 1 generated", done.stderr) == ["seed=1, steps=2", "seed=2, steps=2"]
+    assert read_manifest(work / "out/seed-1_steps-1") == read_manifest(work / "out/seed-1")
+    assert len(read_scores(work / "out")) == 4
+
+
+def test_weights_that_change_before_their_turn_stop_the_comparison(work):
+    shutil.copytree(work / "model", work / "other")
+    write = OutputFolder.write
+
+    def write_and_change_model(folder, *arguments):
+        with (work / "other/model_index.json").open("a") as index:
+            index.write(" ")
+        return write(folder, *arguments)
+
+    line = "compare 'a car' --steps 1 --frames 2 --vary model=model,other --out out"
+    with patch.object(OutputFolder, "write", write_and_change_model):
+        done = in_process.run(work, *shlex.split(line))
+    assert done.returncode == 1
+    assert "The weights of model=other have changed" in done.stderr
+    assert [file.parent.name for file in work.glob("out/*/*.mp4")] == ["model-model"]
+    assert "model=model: 1 reused" in run(work, line).stderr
+
+
+def test_folder_is_locked_until_its_holder_is_killed(work):
+    code = (
+        "import pathlib; from demo_t2v.core.folder_lock import lock_folder\n"
+        "with lock_folder(pathlib.Path('out'), ''): print(flush=True); input()"
+    )
+    line = "compare 'a car' --model model --steps 1 --frames 2 --vary seed=1,2 --out out"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", code], cwd=work, **pipes) as holder:
+        assert holder.stdout.readline()
+        refused = in_process.run(work, *shlex.split(line))
+        holder.kill()
+    assert_one_line(refused, 2, "Another command is using out")
+    write, is_locked = OutputFolder.write, []
+
+    def write_and_look(folder, *arguments):
+        is_locked.append((work / "out/.lock").exists())
+        return write(folder, *arguments)
+
+    with patch.object(OutputFolder, "write", write_and_look):
+        run(work, line)
+    assert is_locked == [True, True]
+    assert not (work / "out/.lock").exists()
 
 
 def test_interrupted_overwrite_resumes_across_columns(work):

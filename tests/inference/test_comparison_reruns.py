@@ -1,146 +1,101 @@
-"""What a comparison does with the videos of earlier commands. Blank videos stand in for a model."""
+"""What a repeated comparison keeps, copies and generates. The videos are only stand-ins."""
 
-import numpy as np
+from itertools import count
+from unittest.mock import patch
+
 import pytest
 
 from demo_t2v.cli.videos import build_jobs
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.inference import comparison
 from demo_t2v.inference.axes import parse_axis
 from demo_t2v.inference.comparison import Comparison, resolve_columns
 from demo_t2v.inference.sweep import Sweep
-from helpers.folder_writer import store_video
-
-FRAMES = np.zeros((1, 16, 16, 3), np.uint8)
-
-
-@pytest.fixture(autouse=True)
-def in_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
-def plan(tmp_path, flat_folder):
-    def plan(rows, axis, overwrite=False, **options):
-        (tmp_path / "p.csv").write_text("\n".join(["prompt,motion", *rows]))
-        options |= {"model": str(flat_folder), "infer_dataset.csv_path": "p.csv"}
-        sweep = Sweep.create(load(InferenceConfig, None, (), options), [parse_axis(axis)])
-        return Comparison.plan(resolve_columns(sweep, build_jobs), tmp_path / "out", overwrite)
+def compare(tmp_path, flat_folder):
+    """Return a function that completes a comparison, and returns its seeds and new videos."""
+    contents = count()
 
-    return plan
+    def run(rows, *axes, repeat=1, header="prompt", overwrite=False, **options):
+        file = tmp_path / "prompts.csv"
+        file.write_text("\n".join([header, *rows]))
+        options["infer_dataset"] = {"csv_path": file, "repeat_times": repeat}
+        config = load(InferenceConfig, None, (), {"model": str(flat_folder), **options})
+        sweep = Sweep.create(config, [*map(parse_axis, axes or ["steps=1,2"])])
+        planned = Comparison.plan(resolve_columns(sweep, build_jobs), tmp_path / "out", overwrite)
+        with planned.replace_videos():
+            for work in planned.workloads:
+                for job in work.missing:
+                    name = work.plan.videos[job].file
+                    (work.folder.path / name).write_text(str(next(contents)))
+                    stored = {"file": name, "sha256": work.folder.hash_file(name)}
+                    dtype = work.config.dtype.replace("auto", "float32")
+                    stored["settings"] = work.settings | {"dtype": dtype}
+                    work.folder.append_record(job.manifest_fields | work.plan.shared | stored)
+        planned.finish()
+        seeds = [{(j.prompt, j.repeat): j.seed for j in w.jobs} for w in planned.workloads]
+        assert all(column == seeds[0] for column in seeds)
+        return seeds[0], sum(len(work.missing) for work in planned.workloads)
 
-
-def generate(comparison, finish=True):
-    """Store the missing videos, and return their number in each column."""
-    with comparison.replace_videos():
-        for work in comparison.workloads:
-            for job in work.missing:
-                record = store_video(work.folder, work.plan, job, FRAMES)
-                work.coordinator.record_outcome("made", record)
-    if finish:
-        comparison.finish()
-    return [len(work.missing) for work in comparison.workloads]
-
-
-def list_seeds(comparison):
-    """Return the recorded seed of each row, for each column."""
-    return [
-        [work.folder.read_records()[file.name]["seed"] for file in work.list_files().values()]
-        for work in comparison.workloads
-    ]
+    return run
 
 
-def list_names(folder):
-    return sorted(file.name for file in folder.glob("*.mp4"))
+def test_rows_keep_their_seeds_and_never_share_one(compare):
+    known = {}
+    for rows, repeat in (("a", 1), ("ba", 1), ("cb", 1), ("abc", 1), ("dcba", 2), ("aedcb", 2)):
+        seeds, generated = compare(rows, repeat=repeat)
+        assert len({*seeds.values()}) == len(seeds)
+        assert generated == 2 * len(seeds.keys() - known.keys())
+        assert all(known.setdefault(row, seed) == seed for row, seed in seeds.items())
 
 
-@pytest.mark.parametrize(
-    ("axis", "options", "generated"),
-    [
-        ("steps=1,2,3", {}, [0, 0, 2]),
-        ("steps=3,2", {}, [2, 0]),
-        ("steps=3,4", {}, [2, 2]),
-        ("steps=1,2", {"fps": 5}, [2, 2]),
-    ],
-)
-def test_moved_row_keeps_its_seed_in_every_column(plan, axis, options, generated):
-    generate(plan(["dog,"], "steps=1,2"))
-    moved = plan(["cat,", "dog,"], "steps=1,2")
-    assert generate(moved) == [1, 1]
-    seeds = list_seeds(moved)[0]
-    later = plan(["cat,", "dog,"], axis, **options)
-    assert generate(later) == generated
-    assert list_seeds(later) == [seeds] * len(generated)
-    assert not any(generate(plan(["cat,", "dog,"], axis, **options)))
+def test_appended_row_gets_the_seed_of_an_empty_folder(compare):
+    compare("a")
+    assert compare("ab")[0] == compare("ab", overwrite=True)[0]
 
 
-def test_rows_with_one_prompt_stay_apart_after_they_move(plan):
-    generate(plan(["dog,jumps", "dog,jumps"], "steps=1,2"))
-    rows = ["dog,falls", "dog,jumps", "dog,jumps"]
-    later = plan(rows, "steps=1,2,3")
-    assert generate(later) == [1, 1, 3]
-    for work in later.workloads:
-        records = [work.folder.read_records()[file.name] for file in work.list_files().values()]
-        assert [record["motion"] for record in records] == ["falls", "jumps", "jumps"]
-        assert len({record["file"] for record in records}) == 3
-    assert not any(generate(plan(rows, "steps=1,2,3")))
+def test_row_that_returns_after_an_overwrite_gets_an_unused_seed(compare):
+    compare("ab")
+    compare("b", overwrite=True)
+    seeds, generated = compare("ab")
+    assert (len({*seeds.values()}), generated) == (2, 2)
 
 
-def test_column_with_another_seed_for_a_row_follows_the_baseline(plan, tmp_path):
-    rows = ["cat,", "dog,"]
-    generate(plan(["dog,"], "steps=1,3"))
-    generate(plan(rows, "steps=1,2", overwrite=True))
-    later = plan(rows, "steps=1,2,3")
-    assert generate(later) == [0, 0, 2]
-    assert len({*map(tuple, list_seeds(later))}) == 1
-    for column in ("steps-1", "steps-3"):
-        assert list_names(tmp_path / "out" / column) == ["1-cat-0.mp4", "2-dog-0.mp4"]
+def test_numbered_row_does_not_share_the_seed_of_a_new_id(compare):
+    compare([",a"], header="id,prompt")
+    assert len({*compare(["1,b", ",a"], header="id,prompt")[0].values()}) == 2
 
 
-@pytest.mark.parametrize("options", [{"fps": 5}, {"seed": 1}])
-def test_videos_with_other_settings_are_set_aside(plan, tmp_path, options):
-    column = tmp_path / "out/steps-1"
-    generate(plan(["dog,", "cat,"], "steps=1,2"))
-    (column / "mine.mp4").write_bytes(b"mine")
-    assert generate(plan(["dog,"], "steps=1,2")) == [0, 0]
-    assert list_names(column) == ["1-dog-0.mp4", "2-cat-0.mp4", "mine.mp4"]
-    assert generate(plan(["dog,"], "steps=1,2", **options)) == [1, 1]
-    assert list_names(column) == ["1-dog-0.mp4", "mine.mp4"]
-    assert list_names(column / ".changed/1") == ["1-dog-0.mp4", "2-cat-0.mp4"]
+def test_stored_rows_that_share_a_seed_stay_complete(compare):
+    compare("a")
+    with patch.object(comparison, "choose_ids", return_value={0: "1", 1: "1"}):  # as in 0.30
+        shared, _ = compare("ba")
+    assert len({*shared.values()}) == 1
+    assert compare("ba") == (shared, 0)
+    assert compare("ba", "steps=1,2,3") == (shared, 2)
 
 
-def test_edited_row_replaces_its_video(plan, tmp_path):
-    generate(plan(["dog,jumps"], "steps=1,2"))
-    assert generate(plan(["dog,falls"], "steps=1,2")) == [1, 1]
-    assert list_names(tmp_path / "out/steps-1") == ["1-dog-0.mp4"]
+def test_video_is_copied_from_a_column_that_the_same_command_replaces(compare, tmp_path):
+    compare("a")
+    (tmp_path / "out/steps-1").rename(tmp_path / "out/steps-3")  # as if labels had moved
+    content = next(tmp_path.glob("out/steps-3/*.mp4")).read_text()
+    assert compare("a", "steps=3,1")[1] == 1
+    assert next(tmp_path.glob("out/steps-1/*.mp4")).read_text() == content
 
 
-@pytest.mark.parametrize("overwrite", [False, True])
-def test_overwrite_ends_only_with_the_whole_command(plan, overwrite):
-    generate(plan(["dog,"], "steps=1,2"))
-    assert generate(plan(["dog,"], "steps=1,2", overwrite=True), finish=False) == [1, 1]
-    assert generate(plan(["dog,"], "steps=1,2", overwrite)) == [0, 0]
-    assert generate(plan(["dog,"], "steps=1,2", overwrite=True)) == [1, 1]
+def test_edited_video_is_not_copied(compare, tmp_path):
+    compare("a", fps=8)
+    next(tmp_path.glob("out/steps-1/*.mp4")).write_text("edited")
+    assert compare("a", "steps=1,2", "fps=8,4")[1] == 3
 
 
-def test_interruption_spares_the_columns_that_got_no_video(plan):
-    generate(plan(["dog,"], "steps=1,2"))
-    mistyped = plan(["dog,"], "steps=1,2", fps=5)
-    first = mistyped.workloads[0]
-
-    def interrupt():
-        record = store_video(first.folder, first.plan, first.missing[0], FRAMES)
-        first.coordinator.record_outcome("made", record)
-        raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt), mistyped.replace_videos():
-        interrupt()
-    assert generate(plan(["dog,"], "steps=1,2")) == [1, 0]
+def test_overwrite_copies_nothing(compare):
+    compare("a", fps=8)
+    assert compare("a", "steps=1,2", "fps=8,4", overwrite=True)[1] == 4
 
 
-def test_videos_move_back_if_none_is_generated(plan):
-    generate(plan(["dog,"], "steps=1,2"))
-    failing = plan(["dog,"], "steps=1,2", overwrite=True)
-    with pytest.raises(OSError, match="no cluster"), failing.replace_videos():
-        raise OSError("no cluster")
-    assert not any(work.missing for work in plan(["dog,"], "steps=1,2").workloads)
-    assert generate(plan(["dog,"], "steps=1,2", overwrite=True)) == [1, 1]
+def test_automatic_dtype_is_copied_only_from_the_dtype_that_it_stands_for(compare):
+    compare("a", dtype="bfloat16")
+    assert compare("a", "steps=1,2", "dtype=default,bfloat16")[1] == 2

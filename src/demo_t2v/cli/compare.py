@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -35,9 +35,11 @@ from demo_t2v.config.inference import get_inference_options
 from demo_t2v.config.metavars import PathMetavar
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name, slugify
+from demo_t2v.core.folder_lock import lock_folder
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.limits import MAX_COMPARED_COLUMNS
 from demo_t2v.core.messages import escape_control_characters, truncate_text
+from demo_t2v.core.path_checks import check_folder_writable, check_path_valid, make_folder
 from demo_t2v.inference.axes import UNSET, Axis, parse_axis
 from demo_t2v.inference.comparison import Comparison, resolve_columns
 from demo_t2v.inference.storage import is_local_folder
@@ -102,26 +104,25 @@ def compare(
         raise UserError("`compare` runs in one process. To use several GPUs, pass --engine ray.")
     networks = pop_metric_options(options)
     settings = build_inference_config(config, words or [], prompt, options | {"out": out})
-    with ExitStack() as stack, progress_bar("preparing", None):
-        axes = [_parse_axis(text) for text in vary or []]
-        sweep = Sweep.create(settings, axes, run, list_typed_keys(words or [], options))
-        folder = _choose_folder(settings, sweep)
-        _check_folder(folder, run, real)
-        read = cache(read_prompt_file)  # stdin can be read only once
-        source = settings.infer_dataset
-        prompts = len(read(source.csv_path, source.repeat_times)) if source.csv_path else 1
-        sweep.check_video_count(prompts * source.repeat_times)
-        columns = resolve_columns(sweep, partial(build_jobs, read=read))
-        paths = [*(folder / column.name for column in columns.columns), folder, *folder.parents]
-        stack.callback(_remove_empty_folders, [path for path in paths if not path.exists()])
-        comparison = Comparison.plan(columns, folder, overwrite)
-        scorer = make_scorer(comparison.workloads, networks, real, resolution, run)
-        comparison.check_models()
-        stack.pop_all()
-    with comparison.replace_videos():
-        _generate_columns(comparison)
-    write_results(comparison, comparison.workloads, folder, scorer)
-    comparison.finish()
+    with ExitStack() as stack:
+        with progress_bar("preparing", None):
+            axes = [_parse_axis(text) for text in vary or []]
+            sweep = Sweep.create(settings, axes, run, list_typed_keys(words or [], options))
+            folder = _choose_folder(settings, sweep)
+            _check_folder(folder, run, real)
+            read = cache(read_prompt_file)  # stdin can be read only once
+            source = settings.infer_dataset
+            prompts = len(read(source.csv_path, source.repeat_times)) if source.csv_path else 1
+            sweep.check_video_count(prompts * source.repeat_times)
+            columns = resolve_columns(sweep, partial(build_jobs, read=read))
+            stack.enter_context(_use_folder(folder, [column.name for column in columns.columns]))
+            comparison = Comparison.plan(columns, folder, overwrite)
+            scorer = make_scorer(comparison.workloads, networks, real, resolution, run)
+            comparison.check_models()
+        with comparison.replace_videos():
+            _generate_columns(comparison)
+        write_results(comparison, comparison.workloads, folder, scorer)
+        comparison.finish()
 
 
 def _parse_axis(text: str) -> Axis:
@@ -149,6 +150,22 @@ def _check_folder(folder: Path, run: Path | None, real: Path | None) -> None:
         raise ConfigError(
             f"The videos in {folder} would count as real videos. Pass an --out outside of {real}."
         )
+
+
+@contextmanager
+def _use_folder(folder: Path, columns: Sequence[str]) -> Iterator[None]:
+    """Lock the comparison's folder. At the end, remove the new folders that have stayed empty."""
+    check_path_valid(folder)  # before `exists`, which raises for a long name
+    new_columns = [folder / name for name in columns if not (folder / name).exists()]
+    new_parents = [path for path in (folder, *folder.parents) if not path.exists()]
+    refusal = f"Another command is using {folder}. Wait for it to finish, or pass another --out."
+    with ExitStack() as stack:
+        stack.callback(_remove_empty_folders, new_parents)
+        make_folder(folder)
+        check_folder_writable(folder)
+        stack.enter_context(lock_folder(folder, refusal))
+        stack.callback(_remove_empty_folders, new_columns)
+        yield
 
 
 def _remove_empty_folders(folders: Sequence[Path]) -> None:

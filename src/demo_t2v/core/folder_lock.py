@@ -60,7 +60,7 @@ def _open_locked(file: Path, refusal: str) -> BinaryIO:
 
 
 def _is_same_file(file: Path, stream: BinaryIO) -> bool:
-    """Return True if `stream` still refers to `file`, which a finishing command may have deleted."""
+    """Return True if `stream` still refers to `file`, which its last holder may have deleted."""
     try:
         return os.path.samestat(file.stat(), os.fstat(stream.fileno()))
     except FileNotFoundError:

@@ -11,15 +11,18 @@ from typing import TYPE_CHECKING, Self
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import BACKUP_FOLDER
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.messages import format_examples, inform
-from demo_t2v.inference.column_plans import find_former_ids, plan_column
+from demo_t2v.core.progress import report_phase
+from demo_t2v.inference.column_plans import choose_ids, plan_column
 from demo_t2v.inference.effective_request import identify_videos
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import MARKER_PREFIX, Plan
-from demo_t2v.inference.request import Request, resolve_request
+from demo_t2v.inference.records import LORA_SCALING
+from demo_t2v.inference.request import Request, build_manifest_settings, resolve_request
 from demo_t2v.inference.routing import choose_model_for_requests, report_routing, route_request
+from demo_t2v.inference.stored_videos import StoredVideo, StoredVideos
 from demo_t2v.inference.sweep import Column, Sweep
 from demo_t2v.inference.synthetic.default_model import (
     ModelChoice,
@@ -79,6 +82,8 @@ class Comparison:
     workloads: Sequence[Workload]
     """What each column generates. Replacing earlier videos is left to `replace_videos`."""
     plans: Sequence[Plan]
+    copies: Sequence[Mapping[str, StoredVideo]]
+    """The videos that each column gets from other folders of the comparison, by their new names."""
 
     @classmethod
     def plan(cls, resolved: ResolvedColumns, out: Path, overwrite: bool) -> Self:
@@ -87,20 +92,25 @@ class Comparison:
         A folder may also hold the videos of other prompts, so callers must use `list_files`.
         """
         folders = [OutputFolder(out / column.name) for column in resolved.columns]
-        ids = {} if overwrite else find_former_ids(resolved.requests, folders, out)
+        stored = StoredVideos(out)
+        ids = {} if overwrite else choose_ids(resolved.requests, folders, stored)
         loaded: dict[str, Runner] = {}
-        workloads = [
-            Workload.from_request(
-                request, folder, partial(plan_column, request, folder, ids, overwrite), loaded
-            )
-            for request, folder in zip(resolved.requests, folders, strict=True)
-        ]
+        workloads, copies = [], []
+        for column, request, folder in zip(
+            resolved.columns, resolved.requests, folders, strict=True
+        ):
+            with report_phase("checking for existing videos"):
+                plan, found = stored.reuse(request, plan_column(request, folder, ids, overwrite))
+            work = Workload.from_request(request, folder, partial(replace, plan), loaded)
+            workloads.append(replace(work, on_loaded=partial(_check_weights, column, request)))
+            copies.append(found)
         configs = [column.config for column in resolved.columns]
         report_routing(resolved.routed_model, [*zip(configs, workloads, strict=True)])
         return cls(
             resolved.columns,
             [replace(work, plan=replace(work.plan, replaced={}, marker="")) for work in workloads],
             [work.plan for work in workloads],
+            copies,
         )
 
     def check_models(self) -> None:
@@ -135,6 +145,7 @@ class Comparison:
                 f"({len(names):,} in all: {format_examples(names)})."
             )
         try:
+            self._copy_videos(moved)
             yield
         except BaseException:
             with suppress(OSError):  # the error that ended the command matters more
@@ -147,6 +158,18 @@ class Comparison:
             for name in work.folder.list_files():
                 if name.startswith(MARKER_PREFIX):
                     work.folder.set_marker(name, exists=False)
+
+    def _copy_videos(self, moved: Sequence[dict[str, str]]) -> None:
+        """Copy the reused videos. A column that gets one no longer has videos to restore."""
+        backups = {
+            work.folder.path / name: work.folder.path / path
+            for work, paths in zip(self.workloads, moved, strict=True)
+            for name, path in paths.items()
+        }
+        for work, copies, paths in zip(self.workloads, self.copies, moved, strict=True):
+            for name, video in copies.items():
+                work.folder.add_copy(backups.get(video.path, video.path), video.record, name)
+                paths.clear()
 
     def _restore_videos(self, moved: Sequence[Mapping[str, str]]) -> None:
         has_begun = any(work.get_records("made") for work in self.workloads)
@@ -161,6 +184,19 @@ class Comparison:
             has_restored = True
         if has_restored:
             inform("Moved the videos back in the columns that got no new video.")
+
+
+def _check_weights(column: Column, request: Request) -> None:
+    """Raise CommandStopped if a column's weight files have changed since it was planned."""
+    model = replace(request.model)  # without its cached fingerprint
+    planned, current = request.shared["settings"], build_manifest_settings(request.config, model)
+    keys = [key for key in current if key.endswith("_hash") or key == LORA_SCALING]
+    is_same_model = model.fingerprint == request.shared["model_hash"]
+    if not is_same_model or any(current[key] != planned[key] for key in keys):
+        raise CommandStopped(
+            f"The weights of {column.label} have changed since the comparison started. Run the "
+            "same command again, which reuses the finished videos."
+        )
 
 
 def _share_lora_weights(request: Request, earlier: Sequence[Request]) -> Request:
