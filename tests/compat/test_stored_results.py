@@ -243,7 +243,8 @@ def test_comparison_is_repeated_without_generating_a_video(release: str, tmp_pat
     assert sorted(out.glob("*.json")) == sorted(scores)
     for file, values in scores.items():
         found = read_values(file)
-        if release == "0.29":  # which lacked the metric, but stored the run's clips
+        # 0.29 lacked the metric, but stored the run's clips. The pruned step 3 is not scored.
+        if release == "0.29" and file.stem != "step-3":
             assert -1 <= found.pop("motion similarity") <= 1
         assert found == pytest.approx(values, rel=0.02, abs=1e-4), file
     assert not (out / ".changed").exists()  # the report is recognized as unedited

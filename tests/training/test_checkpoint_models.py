@@ -153,7 +153,9 @@ def test_checkpoint_is_the_same_model_as_final() -> None:
 
 def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixture) -> None:
     assert resolve("run").folder == Path("run/final")
-    os.utime("run/final/model_index.json", (0, 0))  # as if training had continued
+    os.utime("run/final/model_index.json", (0, 0))  # a copy may have any times
+    assert resolve("run").folder == Path("run/final")
+    Path("run/config_history.json").unlink()  # now the times suggest that training continued
     assert resolve("run").fingerprint == resolve(str(LAST)).fingerprint
     shutil.rmtree("run/final")
     (LAST / "average.safetensors").write_bytes(b"")
