@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Final
 
+from demo_t2v.config.inference import InferenceConfig, get_flag, select_options
+from demo_t2v.config.schema import build_key_map
 from demo_t2v.core.errors import UserError
 from demo_t2v.data.tables import TableRow, normalize_column_name
 from demo_t2v.data.tables.columns import PROMPT_COLUMNS
@@ -14,35 +16,22 @@ from demo_t2v.data.tables.columns import PROMPT_COLUMNS
 EMPTY_VALUES: Final = ("", "-", "\u2013", "\u2014", "n/a", "na", "nan", "none", "null")
 """Placeholder values that are treated as an empty cell."""
 
-_SAMPLING_OPTIONS: Final = {
-    "steps": (
-        *("num_inference_steps", "ddim_timesteps", "ddim_steps", "num_steps", "inference_steps"),
-        *("infer_steps", "sample_steps", "sampling_steps", "num_sampling_steps"),
+_ROW_OPTIONS: Final = ("seed", "negative_prompt", "motion_prompt", "motion", "image")
+"""The options that a row may set."""
+_METADATA_OPTIONS: Final = ("height", "width", "num_frames", "fps", "format", "model")
+"""The options whose columns are ignored, because tables of existing videos have them."""
+_FOREIGN_NAMES: Final = {
+    "num_inference_steps": (
+        *("ddim_steps", "num_steps", "inference_steps", "infer_steps", "sample_steps"),
+        *("sampling_steps", "num_sampling_steps"),
     ),
-    "guidance": ("guidance_scale", "guide_scale", "sample_guide_scale", "cfg", "cfg_scale"),
-    "content_guidance": ("content_guidance_scale",),
-    "motion_guidance": ("motion_guidance_scale",),
-    "bypass_guidance": ("bypass_guidance_scale",),
-    "guidance_order": (),
-    "guidance_interval": (),
-    "content_guidance_interval": (),
-    "motion_guidance_interval": (),
-    "bypass_guidance_interval": (),
+    "guidance_scale": ("sample_guide_scale", "cfg", "cfg_scale"),
     "scheduler": ("sampler", "sampler_name", "sample_solver"),
-    "speed": (),
+    "flow_shift": ("sample_shift",),
     "lora": ("loras", "lora_name", "lora_path"),
     "lora_strength": ("lora_scale", "lora_weight"),
-    "lora_expert": (),
 }
-"""The options that a row cannot set, with our aliases and those of other tools.
-
-The size, length, frame rate and model are not listed, because tables of real videos have them.
-"""
-_OPTION_OF_COLUMN: Final = {
-    name.replace("_", ""): option  # also matches `cfgScale`
-    for option, aliases in _SAMPLING_OPTIONS.items()
-    for name in (option, *aliases)
-}
+"""The names that other tools use for our options."""
 _NOT_A_TYPO: Final = re.compile(r"seen|\w*(idx|uid|\d)|prompt_\w\w")
 """Ordinary column names that are one character away from a known one, such as `video_uid`."""
 
@@ -70,9 +59,10 @@ def _find_problems(header: Sequence[str], used: Sequence[int | None]) -> list[tu
     problems = []
     for index, name in enumerate(names):
         column = str(header[index]).strip()
-        if any(name in aliases for aliases in PROMPT_COLUMNS) or _NOT_A_TYPO.fullmatch(name):
+        if any(name in aliases for aliases in PROMPT_COLUMNS):
             continue
-        if option := _OPTION_OF_COLUMN.get(name.replace("_", "")):
+        if key := _map_refused_names().get(name.replace("_", "")):
+            option = get_flag(key).removeprefix("--").replace("-", "_")
             problem = (
                 f"A row cannot set `{column}`, because all videos of a command share this setting. "
                 "Remove or rename the column. To try several values, use "
@@ -88,6 +78,19 @@ def _find_problems(header: Sequence[str], used: Sequence[int | None]) -> list[tu
     return problems
 
 
+@cache
+def _map_refused_names() -> dict[str, str]:
+    """Map each name of an option that a row cannot set to the option's key.
+
+    The names have no underscores, so that `cfgScale` matches too.
+    """
+    refused = {*select_options(lambda option: option.shapes_video or option.indirect)}
+    refused -= {*_ROW_OPTIONS, *_METADATA_OPTIONS}
+    names = {name: keys[0] for name, keys in build_key_map(InferenceConfig).items()}
+    names |= {name: key for key, aliases in _FOREIGN_NAMES.items() for name in aliases}
+    return {name.replace("_", ""): key for name, key in names.items() if key in refused}
+
+
 def _iter_absent_names(names: Sequence[str], used: Sequence[int | None]) -> Iterator[str]:
     """Yield the names of the known columns that a header lacks."""
     if "prompt" not in names:  # the prompts would come from a column such as `description`
@@ -99,6 +102,8 @@ def _iter_absent_names(names: Sequence[str], used: Sequence[int | None]) -> Iter
 
 def _is_typo(name: str, known: str) -> bool:
     """Return True if `name` is `known` with one letter added, removed, replaced or moved by one."""
+    if _NOT_A_TYPO.fullmatch(name):
+        return False
     if len(known) < 3:  # too many names are one letter away from `id`
         return name == f"{known}s"
     start = next((i for i, letter in enumerate(known) if letter != name[i : i + 1]), len(known))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from demo_t2v.core.messages import get_rank_zero_logger, inform
@@ -36,6 +36,8 @@ class TableRow(NamedTuple):
     """Column names as written in the file. Empty if the table has no header."""
     indices: Sequence[int | None] = ()
     """Index in `values` of each requested column."""
+    merged: Sequence[tuple[int, int]] = ()
+    """The index and first line of each merged cell of an `.ods` sheet that covers other rows."""
 
     @property
     def cells(self) -> list[Any]:
@@ -48,6 +50,18 @@ def get_spreadsheet_error(cell: Any) -> str | None:
     """Return the spreadsheet error in a cell, such as `#REF!`, or None if there is no error."""
     found = _SHEET_ERROR.fullmatch(cell) if isinstance(cell, str) else None
     return found[1] if found else None
+
+
+def describe_merged_cell(row: TableRow, used: Collection[int | None], table: str) -> str | None:
+    """Return the error for a sheet with merged rows in one of the `used` columns, or None."""
+    for index, line in row.merged:
+        if index in used:
+            return (
+                f"{table}, line {line}: A cell in the column `{row.header[index]}` is merged with "
+                "the rows below it, which is not supported in .ods files. Unmerge it and fill in "
+                "each row, or save the sheet as .xlsx."
+            )
+    return None
 
 
 def warn_about_spreadsheet_error(where: str, error: str) -> None:

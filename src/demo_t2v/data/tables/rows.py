@@ -127,7 +127,10 @@ def _read_sheet(
             else:
                 yield n, [*map(convert_to_csv_value, values[n - 1])], [lines[n - 1]]
 
-    return _read_body(iter_rows(), name, header)
+    body = _read_body(iter_rows(), name, header)
+    if merged := sheet.list_unfilled_cells(header.number):
+        return (row._replace(merged=merged) for row in body)
+    return body
 
 
 def _report_missing_header(name: str, columns: Columns) -> None:

@@ -12,7 +12,8 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any, BinaryIO, Final
-from zipfile import ZipFile
+from xml.etree import ElementTree
+from zipfile import BadZipFile, ZipFile
 
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.extras import get_install_command
@@ -26,6 +27,8 @@ NO_RESULT: Final = "#NO_RESULT!"
 """Stands for a formula without a stored result. It is an error only in a column that is used."""
 _ROUNDED_FROM: Final = 1e16
 """Workbooks store numbers as doubles, so integers of this size have lost their last digits."""
+_ODS: Final = "{urn:oasis:names:tc:opendocument:xmlns:table:1.0}"
+"""The XML namespace of the tables in an ODS file."""
 _log = get_rank_zero_logger(__name__)
 
 Position = tuple[int, int]
@@ -41,6 +44,8 @@ class Worksheet:
     is_only_sheet: bool = True
     error_lines: Collection[int] = ()
     """The 1-based numbers of the rows that contain nothing but error cells."""
+    unfilled: Sequence[tuple[Position, Position]] = ()
+    """The merged ranges of an ODS file, which are refused instead of filled."""
 
     def fill_merged_cells(self, first_row: int) -> list[list[Any]]:
         """Return the rows with each merged value repeated down the first column of its range.
@@ -53,6 +58,17 @@ class Worksheet:
                 for row in rows[top + 1 : bottom + 1]:
                     row[left] = rows[top][left]
         return rows
+
+    def list_unfilled_cells(self, first_row: int) -> list[tuple[int, int]]:
+        """List the column and line of each `unfilled` value that a non-blank row below it lacks."""
+        return [
+            (left, top + 1)
+            for (top, left), (bottom, _) in self.unfilled
+            if first_row <= top < len(self.rows)
+            and left < len(self.rows[top])
+            and self.rows[top][left] != ""
+            and any(cell != "" for row in self.rows[top + 1 : bottom + 1] for cell in row)
+        ]
 
 
 def convert_to_csv_value(cell: Any) -> Any:
@@ -94,7 +110,8 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
             sheet = Worksheet(rows, merged, len(titles) == 1)
             if any(map(any, rows)):
                 break
-    except (CalamineError, OSError) as error:
+        sheet = replace(sheet, unfilled=[*_iter_merged_ods_rows(stream, title)])
+    except (CalamineError, OSError, BadZipFile, ElementTree.ParseError, ValueError) as error:
         stream.seek(0)
         if isinstance(error, PasswordError) or _ENCRYPTED in stream.read():
             raise UserError(f"{name} is password-protected. Save it without a password.") from None
@@ -111,6 +128,30 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
     for (row, column), error_value in errors.items():
         rows[row][column] = error_value
     return replace(sheet, rows=rows, error_lines=lines)
+
+
+def _iter_merged_ods_rows(stream: BinaryIO, title: str) -> Iterator[tuple[Position, Position]]:
+    """Yield the first column of each range of an ODS sheet that spans several rows."""
+    stream.seek(0)
+    if stream.read(2) != b"PK":
+        return
+    with ZipFile(stream) as archive:
+        content = archive.read("content.xml") if "content.xml" in archive.namelist() else b""
+    if b"number-rows-spanned" not in content:
+        return
+    tables = ElementTree.fromstring(content).iter(f"{_ODS}table")
+    sheets = (table for table in tables if table.get(f"{_ODS}name") == title)
+    top = 0
+    for row in (row for sheet in sheets for row in sheet.iter(f"{_ODS}table-row")):
+        left = 0
+        for cell in row:
+            height = int(cell.get(f"{_ODS}number-rows-spanned", 1))
+            copies = int(cell.get(f"{_ODS}number-columns-repeated", 1))
+            if height > 1:
+                for column in range(left, left + copies):
+                    yield (top, column), (top + height - 1, column)
+            left += copies
+        top += int(row.get(f"{_ODS}number-rows-repeated", 1))
 
 
 def _find_error_cells(stream: BinaryIO, name: str, title: str) -> dict[Position, str]:
