@@ -1,5 +1,7 @@
 """Tables with start and end times give clips from inside each range."""
 
+import re
+import shutil
 from contextlib import nullcontext
 
 import numpy as np
@@ -58,6 +60,7 @@ TABLES = [
     "file,narration_start_sec,narration_end_sec,caption / @,0,3,night / @,3,7.5,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",
     'file,cut,caption / @,"[0, 24]",night / @,"[24, 60]",day',
+    'file,duration,ts,caption / @,7.5,"[0.0, 3.0]",night / @,7.5,"[3.0, 7.5]",day',
     "file,start,duration,caption / @,0,3,night / @,0:03,4.5,day",
     "file,start_ms,duration_ms,caption / @,0,3000,night / @,3000,4500,day",
     "file,start,end,duration,caption / @,0,3,7.5,night / @,3,7.5,7.5,day",
@@ -167,7 +170,7 @@ def test_zero_to_minus_one_is_the_whole_video(open_table, column, cell):
         ("duration", "3", 60),
         ("start_time,duration", "-0.007000,7.5", 60),  # as ffprobe reports them
         ("start_time,duration", "0.000000,N/A", 60),
-        ("start,video_duration", "2,2", 60),
+        ("start,video_duration", "20,2", 60),
     ],
 )
 def test_duration_needs_a_start_column_and_no_end_column(open_table, columns, cells, frames):
@@ -183,7 +186,7 @@ def test_start_and_end_with_unlike_names_are_refused(open_table, start, end, ren
     with pytest.raises(ClipError, match=f"rename `{end}` to `{renamed}`"):
         open_table(table.format(start, end))
     assert open_table(table.format(start, renamed)).read_metadata(0).frames == 32
-    assert open_table(table.format("other", end)).read_metadata(0).frames == 60
+    assert open_table(table.format(f"ignored_{start}", end)).read_metadata(0).frames == 60
 
 
 def test_duration_in_an_unclear_unit_is_refused(open_table):
@@ -241,7 +244,18 @@ def test_times_without_an_end_or_a_unit_are_refused(open_table, table):
 @pytest.mark.parametrize(
     ("column", "first", "second"),
     [
-        ("start_time", "3", "3"),
+        ("start_time", "30", "30"),
+        ("ts", "1714557600", "1714557700"),
+        ("ts", '"[1714557600, 1714557610]"', '"[1714557700, 1714557710]"'),
+        ("ts", '"2,5"', '"2,5"'),
+        ("recorded", "2024-05", "2024-06"),
+        ("crop", '"[480, 640]"', '"[480, 640]"'),
+        ("frame_size", '"[480, 640]"', '"[720, 1280]"'),
+        ("bucket", "480x640", "720x1280"),
+        ("box", '"[1, 2, 3, 4]"', '"[2, 3, 4, 5]"'),
+        ("point", '"[1, 5]"', '"[6, 2]"'),
+        ("score", '"0,5"', '"0,75"'),
+        ("clip_id", "1-2", "1-3"),
         ("start_image", "1.png", "2.png"),
         ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00"),
         ("timestamp", "20240501-100000", "20240502-110000"),
@@ -260,3 +274,62 @@ def test_times_without_an_end_or_a_unit_are_refused(open_table, table):
 def test_other_columns_are_not_ranges(open_table, column, first, second):
     videos = open_table(f"file,{column},caption / @,{first},night / @,{second},day")
     assert videos.get_time_range(0) is None
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells"),
+    [
+        *((f"start_time,{name}", "2,3") for name in ("length", "clip_duration")),
+        *((f"{name},num_frames", "16,24") for name in ("start_frame", "start_idx")),
+        *(("start_ms,len", "2000,3000"), ("clipStart,clipEnd", "0:02,0:05")),
+        ("offset,duration", "2,3"),
+    ],
+)
+def test_start_without_a_partner_is_refused_with_advice_that_works(open_table, columns, cells):
+    table = "file,{},caption / gone.mp4,{cells},night / @,{cells},day".replace("{cells}", cells)
+    with pytest.raises(ClipError, match="no matching end") as error:
+        open_table(table.format(columns))
+    start, _, duration, _, ignored = re.findall(r"`(\w+)`", str(error.value))[1:]
+    if "End" not in columns:
+        assert open_table(table.format(f"{start},{duration}")).read_metadata(1).frames == 24
+    assert not open_table(table.format(f"{ignored},{columns.split(',')[1]}")).has_time_ranges
+
+
+@pytest.mark.parametrize(
+    ("column", "starts"),
+    [
+        ("start_time", ["0", "5", "30", "130"]),  # as in AudioCaps
+        ("start_time", ["0", "0.023", "", "N/A"]),  # as ffprobe reports them
+        ("start_time", ["2024-05-01 10:00", "1714557600"]),
+        ("start_frame", ["0", "1"]),
+        ("start_x", ["2", "3"]),
+        ("shape", ['"[480, 640]"', '"[720, 1280]"']),
+        ("other", ['"[480, 640]"', '"[720, 1280]"']),
+    ],
+)
+def test_videos_with_one_row_and_no_range_are_used_whole(open_table, tmp_path, column, starts):
+    rows = [f"file,{column},caption"]
+    for number, start in enumerate(starts):
+        shutil.copy(tmp_path / "film.mp4", tmp_path / f"clip{number}.mp4")
+        rows.append(f"clip{number}.mp4,{start},day")
+    assert not open_table(" / ".join(rows)).has_time_ranges
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("[0, 3]", "[3, 7.5]"), ("[[0, 3]]", "[[3, 7]]"), ("0:00-0:03", "3 to 7")]
+)
+def test_unknown_column_of_ranges_is_refused_with_advice_that_works(open_table, first, second):
+    table = f"file;{{}};caption / @;{first};night / @;{second};day"
+    with pytest.raises(ClipError, match=r"`window` to `timestamp`.*`window` to `ignored_window`"):
+        open_table(table.format("window"))
+    assert_own_scenes(sample(open_table(table.format("timestamp"))))
+    assert not open_table(table.format("ignored_window")).has_time_ranges
+
+
+@pytest.mark.parametrize("times", ["20,30", "5,4", "4,4"])
+def test_shards_refuse_or_skip_an_impossible_range_as_training_does(open_table, tmp_path, times):
+    table = f"file,start,end,caption / @,{times},day / @,0,3,night"
+    with pytest.raises(ClipError, match=r"1 of 2 videos.*empty or outside"):
+        write_shards(open_table(table), tmp_path / "shards")
+    assert write_shards(open_table(table, max_bad_share=0.5), tmp_path / "shards") == 1
+    assert [clip.caption for clip in ShardedClips(tmp_path / "shards", **SIZE)] == ["night"]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import asdict
 from fractions import Fraction
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.errors import ClipError, NewerFormatError
+from demo_t2v.core.errors import ClipError, NewerFormatError, VideoError
+from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.cutting import Cut, cut_video
 from demo_t2v.data.video.frame_grids import CutOrigin, VideoTiming
@@ -26,6 +28,19 @@ class RangeCuts:
     def __init__(self, clips: VideoClips, folder: Path) -> None:
         self._clips, self._folder = clips, folder
         self._waiting: dict[int, CutOrigin | None] = {}
+        self._metadata: dict[str, VideoMetadata | None] = {}
+
+    def check_range(self, row: int, key: str, file: Path) -> None:
+        """Raise VideoError if a row's range is empty or outside its video, as training would."""
+        if not (time_range := self._clips.get_time_range(row)):
+            return
+        if key not in self._metadata:
+            self._metadata[key] = None
+            with suppress(VideoError, OSError):  # as for rows without a range, it is not reported
+                self._metadata[key] = self._clips.buckets.read_metadata(file)
+        found = self._metadata[key] if time_range.is_uncut else self._metadata.pop(key)
+        if found and found.rate:
+            time_range.locate(found.frames, found.rate)
 
     def pop(self, row: int, key: str, file: Path) -> Cut | None:
         """Return a row's cut, or None if the row needs its whole video."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
@@ -31,9 +32,15 @@ from demo_t2v.data.pairing.pairs import (
     parse_captions,
 )
 from demo_t2v.data.pairing.time_ranges import UNREADABLE, find_time_columns
+from demo_t2v.data.pairing.unread_times import check_no_unread_times
 from demo_t2v.data.tables import Columns, TableRow, iter_records, normalize_column_name
 from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
-from demo_t2v.data.tables.records import get_spreadsheet_error, warn_about_spreadsheet_error
+from demo_t2v.data.tables.records import (
+    describe_merged_cell,
+    get_spreadsheet_error,
+    warn_about_spreadsheet_error,
+)
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.sampling import TimeRange
 
 SAMPLE_ROWS: Final = 1000
@@ -101,7 +108,9 @@ def pair_with_table(
         options = PairingOptions(default_caption=options.default_caption)
     elif finder and _is_data_row(sample[0].header, finder):
         numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
-        sample.insert(0, TableRow(f"{table}, first row", sample[0].header, 0, ()))
+        sample.insert(
+            0, TableRow(f"{table}, first row", sample[0].header, 0, (), merged=sample[0].merged)
+        )
         sample = [record._replace(header=numbers) for record in sample]
         records = (record._replace(header=numbers) for record in records)
     columns = collect_columns(sample)
@@ -110,6 +119,9 @@ def pair_with_table(
         return None
     is_training = not (finder and finder.has_selected_clips)
     reader = RowReader(table, columns, path.names, options, is_training)
+    if is_training and not reader.has_times:
+        find_file = partial(_find_file, columns, path, finder) if finder else None
+        check_no_unread_times(table, columns, path.names, find_file)
     method = table
     if sample[0].header:
         hint = f"; --path-column selects {format_names(path.rivals)} instead" if path.rivals else ""
@@ -124,6 +136,14 @@ def pair_with_table(
     if "model_hash" in sample[0].header:  # in a manifest of `generate`, the last record counts
         pairs = [*{pair.key: pair for pair in pairs}.values()]
     return PairingResult(method, pairs, example)
+
+
+def _find_file(columns: Cells, path: PathColumn, finder: VideoFinder, row: int) -> Path:
+    """Return the video of a sampled row. Raises FileNotFoundError if the row names none."""
+    key = "/".join(filter(None, (format_path(columns[name][row]) for name in path.names)))
+    if not key:
+        raise FileNotFoundError
+    return find_video(finder.folder, path.match.files.get(row, key))
 
 
 def _is_data_row(header: Sequence[str], finder: VideoFinder) -> bool:
@@ -152,6 +172,11 @@ class RowReader:
         self._times = find_time_columns(table, columns, path) if is_training else None
         self._keeps_error_rows = is_training and self._needs_captions
 
+    @property
+    def has_times(self) -> bool:
+        """True if the table has columns of time ranges."""
+        return self._times is not None
+
     def describe(self) -> str:
         """Describe the chosen caption column and its alternatives."""
         names = [self._caption] if self._caption else self._text_parts
@@ -177,6 +202,9 @@ class RowReader:
                     if self._times
                     else []
                 )
+                used = [*folders, path, caption, content, motion, *times]
+                if merged := describe_merged_cell(record, used, self._table):
+                    raise AmbiguityError(merged)
                 has_parts = content >= 0 or motion >= 0
                 padding = [None] * (len(header) + 1)  # fills short rows; index -1 selects None
             cells = [*record.values, *padding]

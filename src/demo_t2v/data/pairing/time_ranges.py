@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, reduce
-from itertools import product
+from itertools import filterfalse, product
 from typing import Any, Final
 
 from demo_t2v.core.messages import quote_value
@@ -18,9 +18,11 @@ from demo_t2v.data.video.sampling import TimeRange
 
 UNREADABLE: Final = TimeRange(-1.0, -1.0)
 """Stands for times that cannot be read. No table gives this range."""
+IGNORED_PREFIX: Final = "ignored_"
+"""A column whose name starts with this prefix is never taken to hold times."""
 
 _TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
-_TIME_NAME: Final = re.compile(
+TIME_NAME: Final = re.compile(
     r".*(time|frame|sec|milli|(?<![a-z])ms(?![a-z])).*|(?:[\W_]|start|begin|end|cut|span|segment"
     r"|range|action|caption|clip|event|scene|shot|video|offset|ms|at|s|t)+"
 )
@@ -68,7 +70,7 @@ class TimeColumns:
 
     @cached_property
     def _unit(self) -> str:
-        return _get_unit(self.names[0])
+        return get_unit(self.names[0])
 
     def parse(self, cells: Sequence[Any]) -> list[TimeRange]:
         """Return the ranges in a row's cells, or `[UNREADABLE]`. Dates give no range."""
@@ -93,8 +95,8 @@ class TimeColumns:
             for name, cell in zip(self.names, cells, strict=True)
         )
         return (
-            f"Cannot read the time range from {found}. Write {_FORMATS[self._unit]}, or rename "
-            f"`{self.names[0]}` if the captions describe the whole video."
+            f"Cannot read the time range from {found}. Write {_FORMATS[self._unit]}. If the "
+            f"captions describe the whole video, {_describe_renaming(self.names[0])}."
         )
 
     def _parse_times(self, texts: Sequence[str]) -> list[float]:
@@ -126,7 +128,34 @@ class TimeColumns:
         return reduce(lambda total, part: 60 * total + part, map(float, number.split(":")))
 
 
-def _get_unit(name: str) -> str:
+def parse_pairs(text: str) -> list[TimeRange]:
+    """Return the pair or the list of pairs in a cell of any column, or [] for other content."""
+    if not _TIMES.fullmatch(text.replace("to", "-")) or _is_date_or_decimal(text):
+        return []
+    pairs = TimeColumns(("timestamp",)).parse([text])
+    is_flat_list = len(pairs) > max(1, len(re.findall(r"[\[(]", text)))  # such as a bounding box
+    return [] if is_flat_list or pairs == [UNREADABLE] else pairs
+
+
+def suggest_ignoring(name: str) -> str:
+    """Return the advice for a refused column whose times should not be used."""
+    return (
+        "To keep the clips whole, or to continue a run that has already trained on this table, "
+        f"{_describe_renaming(name)}."
+    )
+
+
+def _describe_renaming(name: str) -> str:
+    return f"rename `{name}` to `{IGNORED_PREFIX}{name}`"
+
+
+def list_videos_of_rows(columns: Cells, path: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return each row's cells in the path columns."""
+    return [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
+
+
+def get_unit(name: str) -> str:
+    """Return the unit that a column's name implies: `frames`, `ms` or `s`."""
     if "frame" in name or name == "cut":  # as in Open-Sora-Plan
         return "frames"
     return "ms" if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else "s"
@@ -135,6 +164,16 @@ def _get_unit(name: str) -> str:
 def _lacks_position(text: str) -> bool:
     """Return True if a cell is empty or holds a date."""
     return text.lower() in _NO_TIME or _DATE.match(text) is not None
+
+
+def _is_date_or_decimal(text: str) -> bool:
+    """Return True for dates, Unix times and a number with a decimal comma, such as `2,5`."""
+    return _starts_with_date(text) or re.fullmatch(r"[\d.]+,\d+", text) is not None
+
+
+def _starts_with_date(text: str) -> bool:
+    """Return True for a date or a Unix time, or a list of them."""
+    return _DATE.match(text.lstrip("[('\" ")) is not None
 
 
 def _list_filled_cells(columns: Cells, *names: str) -> list[str]:
@@ -173,14 +212,14 @@ def _find_duration(table: str, columns: Cells, starts: Sequence[str]) -> TimeCol
         for name in starts
         if (texts := _list_filled_cells(columns, name)) and _may_hold_times(texts)
     ]
-    if not starts or not durations or any(map(_END.search, filter(_TIME_NAME.fullmatch, columns))):
+    if not starts or not durations or any(map(_END.search, filter(TIME_NAME.fullmatch, columns))):
         return None
     for start, duration in product(starts, durations):
-        if _get_unit(start) == _get_unit(duration):
+        if get_unit(start) == get_unit(duration):
             return TimeColumns((start, duration), has_duration=True)
     raise AmbiguityError(
         f"{table}: `{starts[0]}` and `{durations[0]}` may have different units. If the units are "
-        f"equal, rename `{durations[0]}` to `duration_{_get_unit(starts[0])}`. Otherwise, add the "
+        f"equal, rename `{durations[0]}` to `duration_{get_unit(starts[0])}`. Otherwise, add the "
         "columns `start_time` and `end_time` in seconds."
     )
 
@@ -189,15 +228,15 @@ def _check_for_unpaired_ends(table: str, columns: Cells, starts: Iterable[str]) 
     """Raise AmbiguityError for a start and an end column whose names do not match."""
     ends = [
         name
-        for name in filter(_END.search, filter(_TIME_NAME.fullmatch, columns))
+        for name in filter(_END.search, filter(TIME_NAME.fullmatch, columns))
         if any(map(_TIMES.fullmatch, _list_filled_cells(columns, name)))
     ]
     for start, end in product(starts, ends):
         if start != end:
             raise AmbiguityError(
                 f"{table}: `{start}` and `{end}` may or may not form a time range. If they do, "
-                f"rename `{end}` to `{_START.sub('end', start)}` and give both the same unit. If "
-                f"the captions describe the whole video, rename `{start}`."
+                f"rename `{end}` to `{_START.sub('end', start)}` and give both the same unit. "
+                f"{suggest_ignoring(start)}"
             )
 
 
@@ -207,11 +246,13 @@ def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeCo
     Raises AmbiguityError if a video's rows have different times that do not form ranges, if a start
     and an end column do not match, or if the unit of a duration is unclear.
     """
+    videos = list_videos_of_rows(columns, path)
+    columns = {name: columns[name] for name in columns if not name.startswith(IGNORED_PREFIX)}
     names = sorted(filter(_TIME_COLUMN.search, columns), key=lambda name: "frame" in name)
     times = [
         name for name in names if any(map(_TIMES.fullmatch, _list_filled_cells(columns, name)))
     ]
-    certain = sorted(filter(_TIME_NAME.fullmatch, names), key=lambda name: name not in times)
+    certain = sorted(filter(TIME_NAME.fullmatch, names), key=lambda name: name not in times)
     starts = [*filter(_START.search, certain)]
     pairs = [
         (start, end)
@@ -225,16 +266,23 @@ def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeCo
         return TimeColumns(min(filled, key=lambda choice: choice[0] not in times))
     if found := _find_duration(table, columns, starts):
         return found
+    if "ts" in columns:  # as in TVR, whereas other tables store a Unix time under this name
+        if _holds_ranges([*filterfalse(_is_date_or_decimal, _list_filled_cells(columns, "ts"))]):
+            return TimeColumns(("ts",))
+        times.append("ts")
     _check_for_unpaired_ends(table, columns, [name for name in starts if name in times])
-    videos = [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
     for name in times:
         cells = zip(videos, map(format_path, columns[name]), strict=False)
-        rows = {(v, t) for v, t in cells if any(v) and _TIMES.fullmatch(t) and not _DATE.match(t)}
+        rows = {
+            (video, text)
+            for video, text in cells
+            if any(video) and _TIMES.fullmatch(text) and not _starts_with_date(text)
+        }
         if len(rows) > len({video for video, _ in rows}):
             raise AmbiguityError(
                 f"{table}: The rows of a video have different times in `{name}`, but no clear "
-                "start and end. Add the columns `start_time` and `end_time` in seconds, or rename "
-                f"`{name}` if the captions describe the whole video."
+                "start and end. Add the columns `start_time` and `end_time` in seconds. "
+                f"{suggest_ignoring(name)}"
             )
     # Only the first rows were sampled, so later rows may have times.
     empty = [pair for pair in pairs if not any(map(format_path, columns[pair[0]]))]

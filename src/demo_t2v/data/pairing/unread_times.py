@@ -1,0 +1,124 @@
+"""Refuse a table that gives no time ranges, but has a column that seems to hold times."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from fractions import Fraction
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+from demo_t2v.core.errors import VideoError
+from demo_t2v.data.pairing.columns import Cells, format_path
+from demo_t2v.data.pairing.pairs import AmbiguityError
+from demo_t2v.data.pairing.time_ranges import (
+    IGNORED_PREFIX,
+    TIME_NAME,
+    TimeColumns,
+    get_unit,
+    list_videos_of_rows,
+    parse_pairs,
+    suggest_ignoring,
+)
+from demo_t2v.data.video.sampling import ClipSamplingConfig, TimeRange
+
+_START_WORD: Final = re.compile(r"(start|begin)(_?(idx|index))?|onset|offset")
+_NOT_A_RANGE: Final = re.compile(
+    r"(^|_)(id|hw|wh|dims?|ratio)$|size|resolution|shape|dimension|width|height|aspect"
+)
+"""Matches the name of a column whose pairs are frame sizes, or IDs such as `3-12`."""
+_MIN_FRACTION: Final = 0.9
+"""Fraction of a column's cells that must look like times. Real tables have a few faulty rows."""
+_OPENED_VIDEOS: Final = 20
+_NEAR_ZERO_SECONDS: Final = 0.1
+"""An earlier start counts as 0, because ffprobe reports such starts for many whole files."""
+_FOLDER_RATE: Final = Fraction(30)
+"""The frame rate that is assumed for a folder of frames."""
+_RANGE_NAMES: Final = {
+    "s": "`start_time`, and give it a column `end_time` or `duration` in seconds",
+    "ms": "`start_ms`, and give it a column `end_ms` or `duration_ms`",
+    "frames": "`start_frame`, and give it a column `end_frame` or `duration_frames`",
+}
+
+
+def check_no_unread_times(
+    table: str, columns: Cells, path: Sequence[str], find_file: Callable[[int], Path] | None
+) -> None:
+    """Raise AmbiguityError for a column of ranges, or of starts that lie inside their videos.
+
+    `find_file` returns the video of a row. Without it, starts are not checked.
+    """
+    videos = list_videos_of_rows(columns, path)
+    for name, cells in columns.items():
+        if name in path or name.startswith(IGNORED_PREFIX):
+            continue
+        if not _NOT_A_RANGE.search(name) and _holds_ranges_of_one_video(cells, videos):
+            raise AmbiguityError(
+                f"{table}: The rows of a video have different pairs of numbers in `{name}`, which "
+                f"may be time ranges. To train on these ranges, rename `{name}` to `timestamp` if "
+                f"it holds seconds, or to `cut` if it holds frames. {suggest_ignoring(name)}"
+            )
+        is_start = _START_WORD.search(name) and TIME_NAME.fullmatch(_START_WORD.sub("start", name))
+        if is_start and find_file:
+            unit = "frames" if re.search("idx|index", name) else get_unit(name)
+            if _are_inside_videos([*_parse_starts(cells, unit)], find_file):
+                raise AmbiguityError(
+                    f"{table}: `{name}` holds starts that lie inside their videos, but the table "
+                    f"has no matching end. To train on time ranges, name this column "
+                    f"{_RANGE_NAMES[unit]}. {suggest_ignoring(name)}"
+                )
+
+
+def _holds_ranges_of_one_video(cells: Sequence[Any], videos: Sequence[tuple[str, ...]]) -> bool:
+    """Return True if the cells hold increasing pairs that differ between the rows of a video."""
+    rows = [
+        (video, tuple(pairs))
+        for video, cell in zip(videos, cells, strict=False)
+        if any(video) and (pairs := parse_pairs(format_path(cell)))
+    ]
+    ordered = [(video, pairs) for video, pairs in rows if all(p.start <= p.end for p in pairs)]
+    return (
+        len(ordered) >= _MIN_FRACTION * len(rows)
+        and any(pair.start < pair.end for _, pairs in ordered for pair in pairs)
+        and len({*ordered}) > len({video for video, _ in ordered})
+    )
+
+
+def _parse_starts(cells: Sequence[Any], unit: str) -> Iterator[tuple[int, TimeRange]]:
+    """Yield each row that starts after its video does, with a range that has an open end."""
+    times = TimeColumns((f"start_{unit}", f"end_{unit}"))
+    first = 1 if unit == "frames" else _NEAR_ZERO_SECONDS  # frames may be counted from 1
+    for row, cell in enumerate(cells):
+        for found in times.parse([cell, None]):
+            if found.start > first:
+                yield row, found
+
+
+def _are_inside_videos(
+    starts: Sequence[tuple[int, TimeRange]], find_file: Callable[[int], Path]
+) -> bool:
+    """Return True if nearly all starts lie inside their videos.
+
+    The starts of clips that are already cut refer to their sources, so many lie after their ends.
+    """
+
+    def iter_results() -> Iterator[bool]:
+        for row, found in random.Random(0).sample(starts, len(starts)):  # may be sorted by start
+            with suppress(VideoError, OSError):  # training reports unusable videos
+                frames, rate = _measure_video(find_file(row))
+                yield found.start * (1 if found.in_frames else rate) < frames
+
+    results = [*islice(iter_results(), _OPENED_VIDEOS)]
+    return bool(results) and sum(results) >= _MIN_FRACTION * len(results)
+
+
+def _measure_video(file: Path) -> tuple[int, Fraction]:
+    """Return the frame count and rate of a video or a folder of frames."""
+    from demo_t2v.data.video.reading import probe_video_length  # loads PyAV
+
+    if file.is_dir():
+        return len([*file.iterdir()]), _FOLDER_RATE
+    return probe_video_length(file, ClipSamplingConfig())
