@@ -135,9 +135,10 @@ def write_blob(cache: Path, name: str, minutes: int, repository: str = "Ryan-PR-
 
 
 @pytest.mark.parametrize("options", [(), ("--to", "models")])
+@pytest.mark.parametrize("minutes", [1, 6])
 @pytest.mark.usefixtures("hub")
-def test_killed_download_does_not_fill_the_disk(tmp_path, monkeypatch, options) -> None:
-    killed = write_blob(tmp_path / "hf/hub", "a.1.incomplete", 6)
+def test_killed_download_does_not_fill_the_disk(tmp_path, monkeypatch, options, minutes) -> None:
+    killed = write_blob(tmp_path / "hf/hub", "a.1.incomplete", minutes)
     usage = shutil.disk_usage(tmp_path)
     full = usage._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full if killed.exists() else usage)

@@ -10,8 +10,8 @@ from typing import Any, Final
 import huggingface_hub as hub
 
 from demo_t2v.core.errors import ModelError
-from demo_t2v.core.free_space import check_free_space
-from demo_t2v.core.hub import Repository, RepositoryError, download
+from demo_t2v.core.free_space import check_free_space, get_free_space
+from demo_t2v.core.hub import Repository, RepositoryError, download, remove_killed_downloads
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.hub_files import (
     drop_duplicate_weights,
@@ -78,7 +78,10 @@ class HubModel:
             weights = [*filter(is_weight_file, self._list_needed_files(repository))]
             missing = repository.count_missing_bytes(weights)
             remedy = "Free up space, or set HF_HOME to another disk."
-            check_free_space(Path(hub.constants.HF_HUB_CACHE), missing, remedy, ModelError)
+            cache = Path(self.options.get("cache_dir") or hub.constants.HF_HUB_CACHE).expanduser()
+            if missing > get_free_space(cache):
+                remove_killed_downloads(self.name, cache, is_disk_full=True)
+            check_free_space(cache, missing, remedy, ModelError)
             if missing > _LARGE_DOWNLOAD_BYTES:
                 files = (file for file in weights if file.endswith(".safetensors"))
                 headers.update({file: repository.read_header(file) for file in files})

@@ -17,7 +17,7 @@ from huggingface_hub import (
 
 from demo_t2v.core import hub
 from demo_t2v.core.errors import ModelError, UserError, summarize_error
-from demo_t2v.core.free_space import check_free_space
+from demo_t2v.core.free_space import check_free_space, get_free_space
 from demo_t2v.core.messages import inform
 from demo_t2v.weights.convert.files import (
     AUTOENCODER,
@@ -86,10 +86,9 @@ def download(files: HubFiles) -> Iterator[Path]:
         UserError: If there is not enough disk space.
         DownloadError: If a download fails.
     """
-    for repository in files:
-        hub.remove_killed_downloads(repository)
     check_disk_space(
         Path(constants.HF_HUB_CACHE),
+        files,
         _count_missing_bytes(files),
         "Set HF_HOME to a folder on another disk.",
     )
@@ -113,8 +112,10 @@ def download(files: HubFiles) -> Iterator[Path]:
         )
 
 
-def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
+def check_disk_space(folder: Path, files: HubFiles, missing: int, remedy: str) -> None:
     """Log the download size, or raise UserError if fewer than `missing` bytes are free on disk."""
+    for repository in files:  # the Hub cache may be on the disk of any folder
+        hub.remove_killed_downloads(repository, is_disk_full=missing > get_free_space(folder))
     folder = check_free_space(folder, missing, remedy)
     if missing:
         inform(f"Downloading {missing / 1e9:.1f} GB to {folder}.")

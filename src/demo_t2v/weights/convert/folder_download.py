@@ -15,7 +15,6 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from demo_t2v.core.atomic_io import sync_to_disk
 from demo_t2v.core.errors import UserError, summarize_error
-from demo_t2v.core.hub import remove_killed_downloads
 from demo_t2v.core.path_checks import describe_broken_link, make_folder
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.core.weight_files import is_lfs_pointer
@@ -44,7 +43,6 @@ def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
     failures: dict[str, Exception] = {}
     with FileLock(parent / ".download.lock"):
         for repository, names in files.items():
-            remove_killed_downloads(repository)  # the Hub cache may be on the same disk
             make_folder(folders[repository])
             try:
                 downloads[repository] = [
@@ -56,7 +54,7 @@ def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
         for download in planned:
             download.check_destination()
         missing = sum(download.missing for download in planned)
-        check_disk_space(parent, missing, "Pass a folder on another disk with `--to`.")
+        check_disk_space(parent, files, missing, "Pass a folder on another disk with `--to`.")
         for repository, group in downloads.items():
             try:
                 for download in group:
