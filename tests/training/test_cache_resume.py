@@ -23,6 +23,7 @@ from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data import chunk_encoder, chunks, samples
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor
+from demo_t2v.training.data.fingerprints import fingerprint_dataset
 from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
 from helpers.run_files import on_rename
@@ -190,6 +191,44 @@ def test_encoding_continues_after_a_full_disk(config, monkeypatch, files, writte
             encode(config)
     assert (raised.value.errno, raised.value.filename) == (errno.ENOSPC, str(config.latents))
     assert encode(config) == left
+    assert_complete(config)
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+@pytest.mark.parametrize("name", [".00000.latents.parts/..1a.partial", ".00001.latents.parts/1a"])
+def test_leftovers_of_a_kill_do_not_block_the_rerun(config, monkeypatch, name, is_quota):
+    """The disk is full while it holds a half-merged file, or the parts of a finished chunk."""
+    encode(config, stop=5)
+    leftover = config.latents / name
+    leftover.parent.mkdir(exist_ok=True)
+    leftover.write_bytes(b"half")
+
+    def write(_):
+        if leftover.exists():
+            raise FULL_DISK
+
+    on_rename(monkeypatch, PART, write)
+    if not is_quota:
+        monkeypatch.setattr(
+            shutil, "disk_usage", lambda _: Mock(free=1e9 * (not leftover.exists()))
+        )
+    encode(config)
+    assert_complete(config)
+
+
+def test_run_on_a_table_that_is_now_refused_continues_after_renaming(config, tmp_path, monkeypatch):
+    (tmp_path / "clips/a.txt").unlink()
+    table, text = tmp_path / "clips/metadata.csv", "file,{},length,caption\na.mp4,2,3,a car falls"
+    table.write_text(text.format("start"))
+    with monkeypatch.context() as patch:  # as an earlier release started the run
+        patch.setattr("demo_t2v.data.pairing.tables.check_no_unread_times", Mock())
+        encode(config)
+        trained = fingerprint_dataset(config.train_dataset)
+    with pytest.raises(ClipError, match=r"continue a run .* rename `start` to `ignored_start`"):
+        encode(config)
+    table.write_text(text.format("ignored_start"))
+    assert trained
+    assert fingerprint_dataset(config.train_dataset) == trained
     assert_complete(config)
 
 

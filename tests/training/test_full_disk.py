@@ -73,6 +73,30 @@ def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch,
     assert not read_advice(caplog)
 
 
+@pytest.mark.parametrize("leftover", ["checkpoints/.00000004.partial", ".final.partial"])
+def test_leftovers_of_a_kill_do_not_block_the_rerun(tmp_path, monkeypatch, leftover):
+    run(tmp_path, 2)
+    folder, first = tmp_path / "run", tmp_path / "run/checkpoints/00000002"
+    capacity = measure(folder) + 1.7 * measure(first)
+    shutil.copytree(first, folder / leftover)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=capacity - measure(folder)))
+    assert run(tmp_path, 4) == [2, 4]
+
+
+@pytest.mark.parametrize("reason", ["corrupt", pytest.param("linked", marks=needs_symlinks)])
+def test_checkpoints_that_stay_on_the_disk_do_not_count_as_free(tmp_path, monkeypatch, reason):
+    run(tmp_path, 4)
+    folder = tmp_path / "run/checkpoints"
+    if reason == "corrupt":  # the run resumes from step 2, and moves step 4 aside
+        (folder / "00000004/weights.safetensors").write_bytes(b"")
+    else:
+        for file in [*folder.glob("00000002/*.safetensors")]:
+            file.symlink_to(file.rename(tmp_path / file.name))
+    set_free_space(monkeypatch, measure(folder / "00000002") // 10)
+    with pytest.raises(ConfigError, match="disk space"):
+        run(tmp_path, 6, pytest.fail)
+
+
 def test_the_advice_works_under_a_quota_that_the_free_space_hides(tmp_path, monkeypatch):
     run(tmp_path, 10, keep_every=1)
     limit_disk(monkeypatch, tmp_path, 0.5)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import stat
 from pathlib import Path
 
 from demo_t2v.core.errors import UserError
@@ -18,6 +19,12 @@ def get_free_space(folder: Path) -> float:
     except OSError:
         return float("inf")
     return float("inf") if usage == (0, 0, 0) else usage.free
+
+
+def measure_freed_space(folder: Path) -> int:
+    """Return the bytes that deleting a folder frees. Linked files stay on the disk."""
+    files = (path.lstat() for path in folder.rglob("*"))
+    return sum(file.st_size for file in files if stat.S_ISREG(file.st_mode) and file.st_nlink < 2)
 
 
 def check_free_space(

@@ -46,14 +46,16 @@ def _check_free_space(checkpoints: CheckpointManager, source: Path | None, engin
         return
     size, remedy = measure_size(example), "Free some space, and run the command again."
     interval = config.save_ckp_interval
-    if checkpoints.continues_run(source):
-        needed, subject = size - pruner.measure_deletable(), "The next checkpoint"
+    is_continued = checkpoints.continues_run(source)
+    if is_continued:
+        needed, subject = size, "The next checkpoint"
         remedy = f"{remedy} {pruner.suggest_pruning(step)}".strip()
     elif (config.num_steps - 1) // interval > step // interval:
         # A checkpoint is deleted only after the next one is complete.
         needed, subject = 2 * size, "Saving two checkpoints"
     else:
         needed, subject = size, "A checkpoint"
+    needed -= pruner.measure_deletable(step if is_continued else 0)
     if needed > 0:
         check_free_space(run.checkpoints, needed, remedy, ConfigError, subject)
 

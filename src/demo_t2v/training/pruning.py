@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.errors import is_out_of_space
-from demo_t2v.core.free_space import get_free_space
+from demo_t2v.core.free_space import get_free_space, measure_freed_space
 from demo_t2v.core.run_folder import LORA_WEIGHTS, PRUNED_MARKER, RunFolder, is_pruned, parse_step
 from demo_t2v.training.checkpoint_validation import list_problems
 from demo_t2v.training.config import TrainConfig
@@ -45,7 +45,7 @@ class CheckpointPruner:
         """Delete the checkpoints that the settings do not protect."""
         self.delete_pruned_loras()
         keep_last = self._keep_last_on_full_disk if is_disk_full else self.config.keep_last
-        unwanted = self._list_unprotected(keep_last, self.config.keep_every)
+        unwanted = self._list_unprotected(step, keep_last, self.config.keep_every)
         for folder in sorted(unwanted & self._list_superseded(step), key=parse_step):
             with suppress(OSError):  # in use, or the disk is full; the next call tries again
                 _delete_checkpoint(folder)
@@ -56,11 +56,13 @@ class CheckpointPruner:
             self.prune(step, is_disk_full=True)
             self.delete_pruned_loras()
 
-    def measure_deletable(self) -> int:
+    def measure_deletable(self, step: int) -> int:
         """Return the bytes that `free_disk_space` can free."""
-        deletable = self._list_unprotected(self._keep_last_on_full_disk, self.config.keep_every)
+        keep_last = self._keep_last_on_full_disk
+        deletable = self._list_unprotected(step, keep_last, self.config.keep_every)
+        deletable &= self._list_superseded(step)
         deletable.update(filter(is_pruned, self.run.list_step_folders()))
-        return sum(measure_size(folder) for folder in deletable if not is_link(folder))
+        return sum(measure_freed_space(folder) for folder in deletable if not is_link(folder))
 
     def suggest_pruning(self, step: int) -> str:
         """Name the settings that would delete older checkpoints, or return "" if none would."""
@@ -68,7 +70,7 @@ class CheckpointPruner:
         is_disk_full = self._is_nearly_full()  # unlike a quota
         keep_last = self._keep_last_on_full_disk if is_disk_full else self.config.keep_last
         rules = {"keep_every=null": (1, self.config.keep_every), "keep_last=1": (keep_last, None)}
-        fixes = [fix for fix, rule in rules.items() if older - self._list_unprotected(*rule)]
+        fixes = [fix for fix, rule in rules.items() if older - self._list_unprotected(step, *rule)]
         if not fixes:
             return ""
         return (
@@ -87,7 +89,7 @@ class CheckpointPruner:
             self.delete_pruned_loras()
             if self.run.list_step_folders() != before:
                 return True
-            if (is_full or not self._has_room()) and (advice := self.suggest_pruning(step)):
+            if (is_full or not self._has_room(step)) and (advice := self.suggest_pruning(step)):
                 _log.warning(
                     "The disk or quota has no room for another checkpoint in %s, and the run keeps "
                     "older checkpoints. Free other disk space first. %s",
@@ -105,22 +107,26 @@ class CheckpointPruner:
         needed = sum(map(measure_size, self.run.list_checkpoints()[:1]))
         return get_free_space(self.run.checkpoints) < _SIZE_MARGIN * needed
 
-    def _has_room(self) -> bool:
+    def _has_room(self, step: int) -> bool:
         """Return True unless a new checkpoint would not fit even after `free_disk_space`."""
         needed = sum(map(measure_size, self.run.list_checkpoints()[:1]))
-        return get_free_space(self.run.checkpoints) + self.measure_deletable() >= needed
+        return get_free_space(self.run.checkpoints) + self.measure_deletable(step) >= needed
 
     def _list_superseded(self, step: int) -> set[Path]:
         """List the checkpoints before the latest intact one. One at `step` was just saved."""
-        saved = self.run.list_checkpoints()
+        saved = self._list_checkpoints(step)
         rest = [*dropwhile(lambda f: parse_step(f) != step and list_problems(f), saved)]
         return {*rest[1:]}
 
-    def _list_unprotected(self, keep_last: int, keep_every: int | None) -> set[Path]:
-        saved = {parse_step(folder): folder for folder in self.run.list_checkpoints()}
+    def _list_checkpoints(self, step: int) -> list[Path]:
+        """List the checkpoints up to `step`. Later ones are moved aside, which frees no space."""
+        return [folder for folder in self.run.list_checkpoints() if parse_step(folder) <= step]
+
+    def _list_unprotected(self, step: int, keep_last: int, keep_every: int | None) -> set[Path]:
+        saved = {parse_step(folder): folder for folder in self._list_checkpoints(step)}
         loras = {*map(parse_step, self.run.list_step_folders())} - saved.keys()
         kept = select_kept_steps(saved, loras, keep_last, keep_every)
-        return {folder for step, folder in saved.items() if step not in kept}
+        return {folder for number, folder in saved.items() if number not in kept}
 
 
 def select_kept_steps(

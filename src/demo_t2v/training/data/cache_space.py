@@ -13,6 +13,7 @@ from torch import Tensor
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.free_space import check_free_space, get_free_space
 from demo_t2v.core.messages import format_bytes
+from demo_t2v.core.temporary_files import remove_if_possible
 from demo_t2v.training.data.cache_files import (
     get_feature_path,
 )
@@ -42,6 +43,7 @@ class DiskSpaceChecker:
     def check_chunk_fits(self, chunk: ChunkEncoder) -> None:
         """Raise ConfigError if the files of an encoded chunk cannot be written."""
         size = chunk.count_required_bytes()
+        self._make_room(size)
         subject = "The next part of the feature cache"
         check_free_space(self._folder, size, _DISK_REMEDY, ConfigError, subject)
 
@@ -54,7 +56,6 @@ class DiskSpaceChecker:
         if clip.keys() <= self._checked_features:
             return
         self._checked_features |= clip.keys()
-        free = get_free_space(self._folder)
         missing = {name: self._list_absent_chunks(name, self._stale_chunks) for name in clip}
         estimate = sum(
             clip[name].nbytes * self._chunks.estimate_clips(numbers)
@@ -67,7 +68,8 @@ class DiskSpaceChecker:
             with suppress(FileNotFoundError):  # another process has finished the chunk
                 saved += sum(part.stat().st_size for part in folder.glob("[!.]*"))
         estimate -= saved
-        if estimate <= free:
+        self._make_room(estimate)
+        if estimate <= (free := get_free_space(self._folder)):
             return
         minimum = sum(
             clip[name].nbytes * self._chunks.count_min_clips(numbers, frames)
@@ -83,6 +85,21 @@ class DiskSpaceChecker:
             format_bytes(estimate),
             format_bytes(free),
         )
+
+    def remove_unfinished_files(self) -> bool:
+        """Delete the temporary files next to the parts, and return True if any was deleted.
+
+        A killed process leaves one as large as a cache file. Call this only if space is short,
+        because the file may belong to a running process, which must then write it again.
+        """
+        files = [file for folder in self._folder.glob(".*.parts") for file in folder.glob(".*")]
+        for file in files:
+            remove_if_possible(file)
+        return not all(file.exists() for file in files)
+
+    def _make_room(self, needed: float) -> None:
+        if needed > get_free_space(self._folder):
+            self.remove_unfinished_files()
 
     def _list_absent_chunks(self, name: str, numbers: Sequence[int]) -> list[int]:
         """Return the chunks among `numbers` that have no file for the feature `name`."""

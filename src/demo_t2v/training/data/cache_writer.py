@@ -5,8 +5,9 @@ from __future__ import annotations
 import errno
 import random
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from safetensors import SafetensorError
 
@@ -25,6 +26,7 @@ from demo_t2v.training.data.cache_staleness import CacheChecker
 from demo_t2v.training.data.chunk_encoder import (
     ChunkEncoder,
     PartialFeature,
+    get_part_folder,
     list_part_folders,
 )
 from demo_t2v.training.data.features import FeatureExtractor
@@ -56,13 +58,24 @@ class CacheWriter:
             log_video_summary(self._chunks, self._config.base, clip=self._config.clip)
         self._checker.check_cached_videos_exist(self._stale_chunks)
         self._report_changes()
+        unfinished = {
+            get_part_folder(get_feature_path(self._folder, number, name))
+            for number, staleness in self._checker.stale_chunks.items()
+            for name in staleness.features
+        }
+        self._remove_parts(keep=unfinished)
         for number in random.sample(self._stale_chunks, len(self._stale_chunks)):
             self._complete_chunk(number, on_clip)
         self._extractor.unload()  # make room for training, or for the next dataset's encoders
-        for folder in list_part_folders(self._folder, self._checker.features):
-            shutil.rmtree(folder, ignore_errors=True)  # left by a killed process
+        self._remove_parts(keep=())
         # Earlier runs and other processes may have encoded chunks, possibly with a higher limit.
         self._chunks.check_cached_clips(self._read_cached_videos)
+
+    def _remove_parts(self, keep: Collection[Path]) -> None:
+        """Delete the parts of finished files, which a killed process may have left."""
+        for folder in list_part_folders(self._folder, self._checker.features):
+            if folder not in keep:
+                shutil.rmtree(folder, ignore_errors=True)
 
     def _report_changes(self) -> None:
         changes: list[str] = []
@@ -87,6 +100,9 @@ class CacheWriter:
                     return
             except (OSError, SafetensorError) as error:
                 if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    if not has_retried and self._disk.remove_unfinished_files():
+                        has_retried = True  # the checks cannot see a quota
+                        continue
                     reason = f"{error.strerror}. Free some space and rerun to continue encoding"
                     raise OSError(error.errno, reason, str(self._folder)) from None
                 # A process that finishes a feature deletes the parts that this one is using.

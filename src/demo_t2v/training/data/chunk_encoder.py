@@ -157,7 +157,7 @@ class PartialFeature:
     def __init__(self, file: Path, made_by: str) -> None:
         self.file = file
         self.unsaved: dict[str, Tensor] = {}
-        self._folder = file.with_name(f".{file.stem}.parts")
+        self._folder = get_part_folder(file)
         self._prefix = made_by
         self._saved_at = time.monotonic()
         self._entries: dict[str, _Entry] = {}
@@ -251,6 +251,11 @@ class PartialFeature:
             else:
                 with safe_open(part, framework="pt", backend="pread") as stored:
                     yield from map(stored.get_tensor, group)
+
+
+def get_part_folder(file: Path) -> Path:
+    """Return the folder with the unfinished work on a cache file."""
+    return file.with_name(f".{file.stem}.parts")
 
 
 def list_part_folders(cache: Path, names: Iterable[str]) -> list[Path]:
