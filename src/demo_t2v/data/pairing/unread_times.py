@@ -38,9 +38,9 @@ _NEAR_ZERO_SECONDS: Final = 0.1
 _FOLDER_RATE: Final = Fraction(30)
 """The frame rate that is assumed for a folder of frames."""
 _RANGE_NAMES: Final = {
-    "s": "`start_time`, and give it a column `end_time` or `duration` in seconds",
-    "ms": "`start_ms`, and give it a column `end_ms` or `duration_ms`",
-    "frames": "`start_frame`, and give it a column `end_frame` or `duration_frames`",
+    "s": "`start_time` and either `end_time` or `duration`, in seconds",
+    "ms": "`start_ms` and either `end_ms` or `duration_ms`",
+    "frames": "`start_frame` and either `end_frame` or `duration_frames`",
 }
 
 
@@ -67,7 +67,7 @@ def check_no_unread_times(
             if _are_inside_videos([*_parse_starts(cells, unit)], find_file):
                 raise AmbiguityError(
                     f"{table}: `{name}` holds starts that lie inside their videos, but the table "
-                    f"has no matching end. To train on time ranges, name this column "
+                    f"has no matching end. To train on time ranges, name the columns "
                     f"{_RANGE_NAMES[unit]}. {suggest_ignoring(name)}"
                 )
 
