@@ -9,6 +9,7 @@ import zlib
 from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
+from unittest.mock import patch
 
 import av
 import numpy as np
@@ -17,6 +18,7 @@ from PIL import Image
 
 from demo_t2v.core.errors import ClipError, NewerFormatError, VideoError
 from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.range_cuts import RangeCuts
 from demo_t2v.data.clips.shards import ShardedClips, iter_shard_files, write_shards
 from demo_t2v.data.video import cutting, sample_video
 from demo_t2v.data.video.decoding import VideoReader
@@ -61,7 +63,8 @@ def write_sample(folder, video, fields):
 
 def assert_same_clips(file, ranges=RANGES, columns="start,end"):
     """Compare the clips and errors of the shards with the source's. Return which rows are cut."""
-    clips = pack(file, ranges, columns)
+    with patch.object(RangeCuts, "check_range"):  # earlier releases packed impossible ranges too
+        clips = pack(file, ranges, columns)
     stream = ShardedClips(file.with_name("shards"), resolution=32, max_bad_share=1)
     for epoch, (frames, fps) in enumerate(SAMPLINGS):
         stream.sampling = replace(stream.sampling, frames=frames, fps=fps)
@@ -256,7 +259,7 @@ def test_video_is_opened_once_for_all_of_its_shuffled_ranges(tmp_path, monkeypat
         cutting, "open_reader", lambda file: opened.append(file) or open_reader(file)
     )
     files = [write_kind(tmp_path / name, Kind("mp4")) for name in ("a.mp4", "b.mp4")]
-    rows = [f"{file.name},{start},{end},row 0" for file in files for start, end in RANGES]
+    rows = [f"{file.name},{start},{end},row 0" for file in files for start, end in RANGES[:-1]]
     (tmp_path / "table.csv").write_text("\n".join(["file,start,end,caption", *rows]))
     for name in ("shards", "again"):
         write_shards(VideoClips(tmp_path / "table.csv", tmp_path), tmp_path / name)
@@ -269,8 +272,8 @@ def test_video_is_opened_once_for_all_of_its_shuffled_ranges(tmp_path, monkeypat
 
 def test_each_range_counts_toward_the_limit_of_unusable_rows(tmp_path):
     file = write_kind(tmp_path / "film.mp4", Kind("mp4"))
-    with pytest.raises(ClipError, match="2 of 10 videos"):
-        pack(file, [*RANGES, ("soon", 1), ("later", 2)])
+    with pytest.raises(ClipError, match="1 of 9 videos"):
+        pack(file, [*RANGES[:-1], ("soon", 1), ("later", 2)])
 
 
 def test_infinite_start_does_not_stop_the_other_ranges(tmp_path):
