@@ -283,6 +283,7 @@ def test_other_columns_are_not_ranges(open_table, column, first, second):
         *((f"{name},num_frames", "16,24") for name in ("start_frame", "start_idx")),
         *(("start_ms,len", "2000,3000"), ("clipStart,clipEnd", "0:02,0:05")),
         ("offset,duration", "2,3"),
+        ("start_time,length", '"2,5",3'),
     ],
 )
 def test_start_without_a_partner_is_refused_with_advice_that_works(open_table, columns, cells):

@@ -204,6 +204,14 @@ def _holds_ranges(texts: Sequence[str]) -> bool:
     return 2 * sum(count % 2 == 0 for count in counts) > len(counts)
 
 
+def _is_range_column(columns: Cells, name: str) -> bool:
+    """Return True if a column holds ranges. If its name suggests one time, `2,5` means 2.5."""
+    texts = _list_filled_cells(columns, name)
+    if name == "ts" or (_START.search(name) and not _END.search(name)):
+        texts = [*filterfalse(_is_date_or_decimal, texts)]
+    return _holds_ranges(texts)
+
+
 def _find_duration(table: str, columns: Cells, starts: Sequence[str]) -> TimeColumns | None:
     """Combine a start column with a duration. Raises AmbiguityError if their units may differ."""
     durations = [*filter(_DURATION_NAME.fullmatch, columns)]
@@ -260,14 +268,14 @@ def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeCo
         for end in (_START.sub(word, start) for word in ("end", "stop"))
         if end in columns and _may_hold_times(_list_filled_cells(columns, start, end))
     ]
-    singles = [(name,) for name in certain if _holds_ranges(_list_filled_cells(columns, name))]
+    singles = [(name,) for name in certain if _is_range_column(columns, name)]
     choices: list[tuple[str, ...]] = [*pairs, *singles]
     if filled := [choice for choice in choices if _list_filled_cells(columns, *choice)]:
         return TimeColumns(min(filled, key=lambda choice: choice[0] not in times))
     if found := _find_duration(table, columns, starts):
         return found
     if "ts" in columns:  # as in TVR, whereas other tables store a Unix time under this name
-        if _holds_ranges([*filterfalse(_is_date_or_decimal, _list_filled_cells(columns, "ts"))]):
+        if _is_range_column(columns, "ts"):
             return TimeColumns(("ts",))
         times.append("ts")
     _check_for_unpaired_ends(table, columns, [name for name in starts if name in times])
