@@ -119,8 +119,7 @@ def count_bucket_bytes(file: Path) -> int:
 
 def run_step(task: denoiser.DenoiserTask, batch: DenoiserBatch) -> None:
     """Run the forward and backward pass of one micro-batch."""
-    # A mask on the simulated GPU would read as all False and skip the motion losses.
-    on_gpu = replace(to_device(batch, KIND), has_motion_prompt=batch.has_motion_prompt)
+    on_gpu = to_device(batch, KIND)
     loss, _ = LossModule(task, torch.device(KIND), torch.float16)(on_gpu)
     loss.backward()
 
@@ -129,8 +128,8 @@ def run_raft(task: denoiser.DenoiserTask, batch: DenoiserBatch) -> None:
     """Run only the forward and backward pass of the text-motion loss, which is RAFT's share."""
     size, _, frames, *_ = batch.noise.shape
     maps = [torch.empty(size, n, n, frames, device=KIND, requires_grad=True) for n in MAP_SIZES]
-    on_gpu = replace(to_device(batch, KIND), has_motion_prompt=batch.has_motion_prompt)
-    output = denoiser.DenoiserOutput(on_gpu.noise, tuple(maps))
+    on_gpu = to_device(batch, KIND)
+    output = denoiser.DenoiserOutput(on_gpu.noise, tuple(maps), on_gpu.image)
     with torch.autocast(KIND, torch.float16):
         loss, _ = task.objective(on_gpu, on_gpu.noise, output)
     loss.backward()

@@ -54,7 +54,12 @@ def test_new_term_receives_only_the_inputs_that_it_needs(world, tmp_path, monkey
 
 @pytest.mark.parametrize(
     ("need", "option"),
-    [(Needs.VIDEO, "stills=true"), (Needs.VIDEO, "num_frames=1"), (Needs.FLOW, "frame_interval=2")],
+    [
+        (Needs.VIDEO, "stills=true"),
+        (Needs.VIDEO, "num_frames=1"),
+        (Needs.FLOW, "frame_interval=2"),
+        (Needs.FLOW, "num_frames=1"),
+    ],
 )
 def test_config_without_the_frames_for_a_new_term_is_refused(
     world, tmp_path, monkeypatch, need, option

@@ -105,3 +105,4 @@ def test_ranks_with_stills_or_without_motion_prompts_match_one_process(world, tm
         for record, alone in zip(job.read_outcomes()[0]["records"], expected, strict=True):
             for name in ("skipped", "diffusion", "video_motion", "text_motion", "regularization"):
                 assert record[name] == pytest.approx(alone[name], abs=1e-2), (job.config, name)
+            assert record["grad_norm"] == pytest.approx(alone["grad_norm"], rel=0.1), job.config

@@ -84,7 +84,7 @@ class Needs(Flag):
     VIDEO = auto()
     """At least two frames. For single frames, the term is 0."""
     FLOW = auto()
-    """`DenoiserBatch.flow`, which may differ in size from the latents."""
+    """`DenoiserBatch.flow`, which may differ in size from the latents. Implies `VIDEO`."""
     IMAGE = auto()
     """`DenoiserBatch.image`."""
     ATTENTION_MAPS = auto()
@@ -125,6 +125,10 @@ class LossTerm:
     needs: Needs = Needs.NOTHING
     in_distillation: bool = False
     """True if `DistillationTask.loss` computes its own form of the term."""
+
+    def __post_init__(self) -> None:
+        if Needs.FLOW in self.needs:  # the flow of a single frame is empty, and its mean is NaN
+            object.__setattr__(self, "needs", self.needs | Needs.VIDEO)
 
 
 def _compute_video_motion(inputs: LossInputs) -> Tensor:
@@ -167,9 +171,7 @@ def _compute_regularization(inputs: LossInputs) -> Tensor:
 
 LOSS_TERMS: Final = (
     LossTerm("video_motion_weight", _compute_video_motion, Needs.VIDEO, in_distillation=True),
-    LossTerm(
-        "text_motion_weight", _compute_text_motion, Needs.VIDEO | Needs.FLOW | Needs.ATTENTION_MAPS
-    ),
+    LossTerm("text_motion_weight", _compute_text_motion, Needs.FLOW | Needs.ATTENTION_MAPS),
     LossTerm("regularization_weight", _compute_regularization, Needs.IMAGE | Needs.MOTION_STATE),
 )
 

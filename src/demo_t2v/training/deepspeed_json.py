@@ -116,6 +116,12 @@ def get_offload_device(settings: dict[str, Any]) -> str:
     return drop_auto_values(offload).get("device", "none") if isinstance(offload, dict) else "none"
 
 
+def is_optimizer_offloaded(settings: dict[str, Any]) -> bool:
+    """Return True if the optimizer is offloaded, also through DeepSpeed's older key."""
+    has_older_key = bool(settings["zero_optimization"].get("cpu_offload"))
+    return has_older_key or get_offload_device(settings) != "none"
+
+
 def uses_cpu_adam(config: TrainConfig) -> bool:
     """Return True if the run uses DeepSpeed's CPU Adam, which must be compiled.
 
@@ -202,9 +208,13 @@ def check_keys(file: Path, settings: dict[str, Any], precision: str) -> None:
             _check_forwarded_key(file, key, value, zero["stage"])
     # For this combination, DeepSpeed replaces the ZeRO optimizer with one of another interface.
     dtype = settings.get("data_types", {}).get("grad_accum_dtype")
-    is_offloaded = get_offload_device(settings) != "none" or zero.get("cpu_offload")
     is_fp32 = dtype in ("fp32", "float", "float32", "torch.float32")
-    if zero["stage"] == 1 and precision == "bf16" and is_fp32 and not is_offloaded:
+    if (
+        zero["stage"] == 1
+        and precision == "bf16"
+        and is_fp32
+        and not is_optimizer_offloaded(settings)
+    ):
         raise ConfigError(
             f"{file}: `data_types.grad_accum_dtype: {dtype}` is not supported with bf16 and ZeRO "
             "stage 1. Remove the key or use stage 2."
