@@ -142,7 +142,7 @@ def test_the_attention_figure_names_both_prompts(model, tmp_path, monkeypatch):
     plain, titled = draw_attention(*arguments), draw_attention(*arguments, ["W W " * 400])
     assert titled.width == plain.width
     assert np.asarray(titled)[: titled.height - plain.height].min() < 50
-    assert draw_attention(*arguments, ["\u72d7"]) == draw_attention(*arguments, ["1: [...]"])
+    assert draw_attention(*arguments, ["\u72d7"]) == draw_attention(*arguments, ["[...]"])
 
 
 def stop_after_the_first_batch(page, monkeypatch):

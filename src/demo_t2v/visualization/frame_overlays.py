@@ -16,7 +16,7 @@ from PIL import Image, ImageDraw, ImageFont
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import encode_gif
 from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid
-from demo_t2v.visualization.labels import fit_labels
+from demo_t2v.visualization.labels import wrap_label
 from demo_t2v.visualization.normalized_flow import estimate_flow
 
 HEIGHT: Final = 160
@@ -28,7 +28,7 @@ EXPLANATION_COLUMNS: Final = 8
 _FIGURE_HEIGHT: Final = 256
 _FIGURE_COLUMNS: Final = 4
 _FIGURE_FONT_SIZE: Final = 26
-_TITLE_SCALE: Final = 0.55  # `fit_labels` measures text in a font of about this relative size
+_TITLE_SCALE: Final = 0.55  # `wrap_label` measures text in a font of about this relative size
 
 _FLOW_CELLS: Final = 6  # along the shorter side of a frame; each cell gets at most one arrow
 _ARROW_GAIN: Final = 3.0  # arrow length relative to the displacement between two frames
@@ -86,7 +86,7 @@ def draw_attention(
         labels: One heading per map. If labels are given, the image also includes frame numbers, the
             value range of each row and a color bar. Without labels, the image is an RGBA grid with
             transparent gaps.
-        titles: Lines above a labeled figure, each of which is shortened to the figure's width.
+        titles: Texts above a labeled figure, each of which is wrapped to the figure's width.
     """
     if not labels:
         indices = _select_frame_indices(len(frames))
@@ -103,7 +103,7 @@ def draw_attention(
     legend = draw_color_bar("Row minimum", "Row maximum", _FIGURE_FONT_SIZE)
     figure = _compose_figure(rows, headings, indices, legend)
     width = round(figure.width * _TITLE_SCALE)
-    lines = fit_labels(titles, width, 1)
+    lines = [line for title in titles for line in wrap_label(title, width)]
     return make_image_grid([*([_render_text(line)] for line in lines), [figure]])
 
 

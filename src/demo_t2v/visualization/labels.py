@@ -6,7 +6,13 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Final
 
-from demo_t2v.visualization.text import fits_label, has_glyph, replace_missing_glyphs
+from demo_t2v.visualization.text import (
+    MARGIN,
+    fits_label,
+    has_glyph,
+    replace_missing_glyphs,
+    wrap_text,
+)
 
 _MISSING_TEXT: Final = "[...]"
 """Replaces text that the font lacks."""
@@ -32,6 +38,12 @@ def fit_labels(texts: Sequence[str], width: int, lines: int, ids: Sequence[str] 
     return [
         _shorten(f"{key}: ", text, width, lines) for key, text in zip(ids, drawable, strict=True)
     ]
+
+
+def wrap_label(text: str, width: int) -> list[str]:
+    """Return the whole text in lines of at most `width` pixels, keeping its own line breaks."""
+    drawable = (_hide_missing_text(replace_missing_glyphs(line)) for line in text.splitlines())
+    return [part for line in drawable for part in wrap_text(line, width, None, MARGIN)]
 
 
 def are_legible_ids(ids: Sequence[str]) -> bool:
