@@ -1,12 +1,15 @@
-"""An error keeps its reason when the web UI omits its remedy."""
+"""Visitors read why their request is refused, but no text that may hold a path of the server."""
+
+from unittest.mock import Mock
 
 import pytest
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, MotionPromptError, SpeedError, UserError, VideoError
+from demo_t2v.web.error_messages import SERVER_ERROR, format_error_message
 from demo_t2v.web.server import open_session
-from demo_t2v.web.session import format_error_message
 from helpers.backbone_runs import save_wan
+from helpers.web_events import create_page, submit
 
 
 @pytest.mark.parametrize(
@@ -35,7 +38,7 @@ def test_visitors_see_the_reason(tmp_path, monkeypatch, server, form, motion, sh
     size = {"num_frames": 5, "width": 32, "height": 32, "num_inference_steps": 1}
     values = session.limits.get_initial_values(seed=7, **size, **form)
     with pytest.raises(UserError) as error:
-        list(session.generate(session.limits.read_form("decompose", "a dog", motion, *values)))
+        list(session.generate(session.read_form(None, "decompose", "a dog", motion, *values)))
     message = format_error_message(error.value)
     assert [part for part in shown if part not in message] == []
     assert "--" not in message.replace("--ar", "")
@@ -51,5 +54,29 @@ def test_visitors_see_the_reason(tmp_path, monkeypatch, server, form, motion, sh
     ],
 )
 def test_only_the_advice_is_removed(reason):
-    error = UserError(reason, remedy="Remove --speed.")
-    assert format_error_message(error) == f"Generation failed: {reason}"
+    error = MotionPromptError(reason, remedy="Remove --speed.")
+    assert format_error_message(error) == reason
+
+
+@pytest.mark.parametrize(
+    "kind", [RuntimeError, OSError, OverflowError, UserError, ConfigError, SpeedError, VideoError]
+)
+def test_other_errors_become_a_fixed_sentence(kind):
+    assert format_error_message(kind("Cannot read /home/o'brien/m.bin")) == SERVER_ERROR
+
+
+def test_a_refusal_before_the_queue_names_no_folder(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))
+    model = save_wan(tmp_path / "Doe, Jane" / "Wan", 1)
+    session = open_session(InferenceConfig(device="cpu", model=str(model)), tmp_path)
+    request = session.read_form(None, "generate", "a", "", *session.limits.get_initial_values())
+    request.options["scheduler"] = "lcm"
+    with pytest.raises(UserError) as error:
+        session.get_model(None).check_request(request)
+    assert format_error_message(error.value).startswith("Wan does not support the scheduler")
+
+    monkeypatch.setattr(session, "read_form", Mock(side_effect=VideoError(f"Cannot read {model}")))
+    status = submit(create_page(session))
+    assert "log has the details" in status
+    assert "Jane" not in status
+    assert str(model) in caplog.text

@@ -6,9 +6,9 @@ import pytest
 from diffusers import LTXPipeline
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.web.error_messages import format_error_message
 from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
 from demo_t2v.web.server import open_session
-from demo_t2v.web.session import format_error_message
 from helpers.backbone_runs import save_wan
 from helpers.browser import Visitor, chromium, needs_chromium, served
 from helpers.tiny_ltx2 import save_ltx2

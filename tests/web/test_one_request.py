@@ -152,7 +152,7 @@ def test_the_buttons_return_after_invalid_input_a_refusal_and_a_failure(tab, mod
     assert model.requests == []
     model.error = RuntimeError("broken")
     submit(tab, FIRST, RUNNING)
-    model.finish(tab, "broken")
+    model.finish(tab, "Generation failed")
 
 
 def test_the_buttons_return_after_a_full_queue(context, tab, other, model):
@@ -248,7 +248,7 @@ def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
         )
         expect(tab.panel.get_by_role("note").filter(has_text="Ignored a click")).to_be_visible()
         wait().continue_()
-    model.finish(tab, "broken")
+    model.finish(tab, "Generation failed")
     (request,) = model.requests
     expect(tab.field("Motion prompt")).to_have_value(request.motion_prompt)
 

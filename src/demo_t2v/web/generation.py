@@ -29,6 +29,7 @@ from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.step_attention import AttentionRecorder
 from demo_t2v.visualization.video_grid import write_grid_video
+from demo_t2v.web.error_messages import show_setting_errors
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.notes import collect_notes
 from demo_t2v.web.request import MAX_VIDEOS, GenerationRequest
@@ -75,7 +76,8 @@ class GenerationTask:
         """Generate the videos and write all files. Raises CancelledError if none is kept."""
         self._check_cancelled()
         started = time.monotonic()
-        get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
+        with show_setting_errors():
+            get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
         batches = self._plan_batches()
         all_jobs = [job for _, jobs in batches for job in jobs]
         notes = [*self.request.notes, *collect_notes(self.model, self.request)]

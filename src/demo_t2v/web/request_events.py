@@ -17,14 +17,16 @@ import gradio as gr
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.batch_errors import CancelledError
+from demo_t2v.web.error_messages import format_error_message, log_failure
 from demo_t2v.web.examples import ShownExample
+from demo_t2v.web.fields import RequestError
 from demo_t2v.web.form_events import FormEvents, open_tab, shorten_inputs
 from demo_t2v.web.guard import get_refusal, has_progress_stream
 from demo_t2v.web.layout import PageLayout
 from demo_t2v.web.request import GenerationRequest, Tab
 from demo_t2v.web.results_panel import UNQUEUED, Updates
 from demo_t2v.web.saving import SavePolicy
-from demo_t2v.web.session import GenerationSession, format_error_message
+from demo_t2v.web.session import GenerationSession
 from demo_t2v.web.timeline_editor import CHECKED_FIELDS, apply_suggestion
 from demo_t2v.web.visitor import State, Visitor, VisitorRegistry
 
@@ -206,6 +208,8 @@ class RequestEvents:
             ticket = visitor.submit(read(), notice)
             is_handled = bool(ticket)
         except UserError as error:
+            if not isinstance(error, RequestError):
+                log_failure(error)
             is_handled = visitor.refuse(format_error_message(error), notice)
         if not is_handled:  # the page has not disabled its buttons yet
             visitor.notify(_BUSY)

@@ -11,13 +11,14 @@ import torch
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.errors import ConfigError
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.schedulers import make_scheduler, set_timesteps
 from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.prompt_embeds import check_separate_guidance
 from demo_t2v.inference.request import build_manifest_settings
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
+from demo_t2v.web.error_messages import show_setting_errors
+from demo_t2v.web.fields import RequestError
 from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import GenerationRequest
 from demo_t2v.weights.model import ModelInfo, VideoPipeline
@@ -54,12 +55,14 @@ class ServedModel:
         return self.info.has_merged_lora or any(lora.strength for lora in self.config.loras)
 
     def check_request(self, request: GenerationRequest) -> None:
-        """Raise UserError if the model cannot generate a request, without using the pipeline."""
+        """Raise RequestError if the model cannot generate a request, without using the pipeline."""
         strength = request.motion_strengths[-1]
-        config = self.info.resolve_config(request.to_config(self.config, strength))
         jobs = request.make_jobs(self.config, strength)
-        convert_speed_to_adverb(jobs, self.info, config, lambda _: None)
-        check_separate_guidance(jobs, config, self.info)
+        public = self.config.model_copy(update={"model": self.info.public_name})
+        with show_setting_errors():
+            config = self.info.resolve_config(request.to_config(public, strength))
+            convert_speed_to_adverb(jobs, self.info, config, lambda _: None)
+            check_separate_guidance(jobs, config, self.info)
         if not self.info.is_demo:
             return
         try:
@@ -71,7 +74,7 @@ class ServedModel:
                 cache = CacheConfig(config.cache, config.cache_interval)
                 cache.check(scheduler, config.num_inference_steps)
         except ValueError as error:
-            raise ConfigError(" ".join(str(error).split())) from None
+            raise RequestError(" ".join(str(error).split())) from None
 
     @cached_property
     def weight_settings(self) -> Mapping[str, Any]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import re
 import secrets
 import shutil
 import threading
@@ -17,18 +15,11 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.core.allocator import release_freed_memory
-from demo_t2v.core.devices import as_device_error, free_memory
-from demo_t2v.core.errors import (
-    ConfigError,
-    SpeedError,
-    UserError,
-    is_out_of_memory,
-    summarize_error,
-)
+from demo_t2v.core.devices import free_memory
+from demo_t2v.core.errors import is_out_of_memory
 from demo_t2v.inference.batch_errors import CancelledError
-from demo_t2v.inference.jobs import PrecisionOverflowError
 from demo_t2v.loaders.built_in import DEFAULT_MODEL
-from demo_t2v.web.fields import RequestError
+from demo_t2v.web.error_messages import format_error_message, log_failure
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.motion_suggestions import remove_competing_actions
@@ -39,36 +30,9 @@ from demo_t2v.weights.model import VideoPipeline
 
 _HEARTBEAT_INTERVAL: Final = 0.5
 """If there is no progress for this many seconds, the last update is sent again."""
-_FOLDERS: Final = re.compile(
-    r"""(?<![^\s'"`(\[=])(?:[A-Za-z]:)?[\\/]++(?:[^\\/\s'":,]++(?: [^\\/\s'":,]++){0,3}[\\/]++)+"""
-)
-"""Matches the folders of an absolute POSIX or Windows path."""
-_log = logging.getLogger(__name__)
 
 GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | GenerationResult]]
 """Yields a progress update after each step, then the result."""
-
-
-def format_error_message(error: Exception) -> str:
-    """Format an error for a visitor, on one line and without its remedy or server paths."""
-    message = _describe_error(error)
-    return message if isinstance(error, RequestError) else _FOLDERS.sub("", message)
-
-
-def _describe_error(error: Exception) -> str:
-    if isinstance(error, gr.Error):  # raised by ZeroGPU or by `_generate_in_worker`
-        return " ".join(str(error.message).split())
-    if isinstance(error, (RequestError, ConfigError, SpeedError, PrecisionOverflowError)):
-        return error.problem
-    if isinstance(error, ArithmeticError):
-        return str(error)
-    if is_out_of_memory(error):
-        return "Out of memory. Reduce the number of videos, the number of frames or the resolution."
-    if isinstance(error, OSError) and error.strerror:
-        return f"Generation failed: {error.strerror.rstrip('.')}. Try again."
-    error = as_device_error(error) or error
-    reason = error.problem if isinstance(error, UserError) else ""
-    return f"Generation failed: {(reason or summarize_error(error)).rstrip('.')}."
 
 
 class GenerationSession:
@@ -140,17 +104,22 @@ class GenerationSession:
         Raises:
             CancelledError: If the request was canceled or the session was closed, and no video
                 has been saved.
-            ConfigError: If the model does not support the settings, such as the video size.
+            UserError: If the model does not support the settings, such as the video size.
             ArithmeticError: If the computation overflows.
         """
         if self._decorated is None:
             return self._run(request, on_update, is_cancelled)
-        for update in self._decorated(request):  # leaving the loop closes the generator
-            if isinstance(update, GenerationResult):
-                return update
-            if is_cancelled():
-                break
-            on_update(update)
+        try:
+            for update in self._decorated(request):  # leaving the loop closes the generator
+                if isinstance(update, GenerationResult):
+                    return update
+                if is_cancelled():
+                    break
+                on_update(update)
+        except Exception as error:
+            if not isinstance(error, gr.Error):  # an exhausted quota, or logged by the worker
+                log_failure(error)
+            raise
         raise CancelledError
 
     def close(self) -> None:
@@ -242,13 +211,8 @@ class GenerationSession:
                 if is_out_of_memory(error):
                     error.__traceback__ = None  # the traceback keeps tensors alive
                     free_memory()
-                if is_out_of_memory(error) or isinstance(
-                    error, (ConfigError, SpeedError, ArithmeticError)
-                ):
-                    reason = summarize_error(error)
-                    _log.error("Video generation failed: %s", reason, extra={"each": True})
-                elif not isinstance(error, CancelledError):
-                    _log.exception("Video generation failed.", extra={"each": True})
+                if not isinstance(error, CancelledError):
+                    log_failure(error)
                 raise
             finally:
                 release_freed_memory()  # or an idle server keeps the RAM of its largest request
