@@ -12,7 +12,7 @@ from demo_t2v.core.limits import MAX_FIELD_CHARS
 from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
 from demo_t2v.web.fields import ChoiceField, ImageField, SpeedField
 from demo_t2v.web.form import FormSpec
-from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, get_option_key
+from demo_t2v.web.request import get_option_key
 from demo_t2v.web.routing import AUTO, get_auto_form
 from demo_t2v.web.session import GenerationSession
 
@@ -25,12 +25,6 @@ _HELP: Final = {
     "flow_shift": "Higher values spend more steps at high noise.",
 }
 """Help texts that the form shows for certain options instead of their CLI help."""
-_UNSET: Final = {
-    **dict.fromkeys(BRANCH_GUIDANCE_FIELDS, "same as Guidance"),
-    "speed": "normal",
-    "cache": "none",
-}
-"""What a default of None means, if it is not the model's own choice."""
 
 
 def create_field(name: str, limits: FormSpec, labels: Mapping[str, Any]) -> Any:
@@ -91,9 +85,4 @@ def _format_defaults(limits: FormSpec, preset: str | None) -> dict[str, str]:
     defaults = limits.get_defaults(preset)
     if preset in (None, "balanced") or preset not in limits.presets:
         defaults["scheduler"] = None  # the server's `--scheduler` is an entry of its own
-    return {
-        name: _UNSET.get(name, "the model's own")
-        if value is None
-        else str(limits.fields[name].to_form_value(value))
-        for name, value in defaults.items()
-    }
+    return {name: limits.fields[name].format_default(value) for name, value in defaults.items()}

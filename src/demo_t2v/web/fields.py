@@ -33,6 +33,8 @@ class Field:
     """A form field. `start` is the option's value while the user has not set the field."""
 
     start: Any
+    unset: str = "the model's own"
+    """What a `start` of None means, in the words of the placeholder."""
 
     @property
     def initial(self) -> Any:
@@ -47,7 +49,12 @@ class Field:
     def check(self, name: str, value: Any) -> Any:
         """Convert a form value to an option value, or raise a RequestError that mentions `name`."""
         text = "" if value is None else str(value).strip()
-        return self._parse(name, text) if text else self.start
+        is_default = text.lower() in ("", self.format_default(self.start).lower())
+        return self.start if is_default else self._parse(name, text)
+
+    def format_default(self, value: Any) -> str:
+        """Format a default for the placeholder. The user may also type this text."""
+        return self.unset if value is None else str(self.to_form_value(value))
 
     def to_form_value(self, value: Any) -> Any:
         """Convert an option value to the value displayed in the form."""
@@ -69,6 +76,7 @@ class NumberField(Field):
     high: float
     start: float | None
     step: int | None = 1
+    unset: str = Field.unset
 
     @property
     def expected(self) -> str:
@@ -92,31 +100,39 @@ class NumberField(Field):
 
 @dataclass(frozen=True)
 class SeedField(NumberField):
-    """A seed, which is random if there is no default or the user types -1."""
+    """A seed, which is random if there is no default or the user types -1 or `random`."""
 
     def check(self, name: str, value: Any) -> Any:
         """Validate the seed, or sample a new one."""
-        seed = None if str(value).strip() == "-1" else super().check(name, value)
+        is_random = str(value).strip().lower() in ("-1", "random")
+        seed = None if is_random else super().check(name, value)
         # Avoid `random`, because the host program may have seeded it.
         return secrets.randbelow(2**32) if seed is None else seed
 
 
 @dataclass(frozen=True)
 class SpeedField(Field):
-    """`slow`, `fast` or, if the model is calibrated, one of the `factors` of the normal speed."""
+    """`slow`, `normal`, `fast` or, for a calibrated model, one of the `factors` of `normal`."""
 
     start: str | None
     factors: NumberField | None
+    unset = "normal"
 
     @property
     def expected(self) -> str:
         """The names, and the range of the factors."""
-        return f"slow, fast or {self.factors.expected}" if self.factors else "slow or fast"
+        if self.factors is None:
+            return "slow, normal or fast"
+        return f"slow, normal, fast or {self.factors.expected}"
 
     def _parse(self, name: str, text: str) -> str | None:
-        if text.lower() in _NAMED_SPEEDS:
-            return text.lower()
-        if self.factors is None or not (number := text.removesuffix("x").strip()):
+        word = text.lower()
+        if word in _NAMED_SPEEDS:
+            return word
+        number = word.removesuffix("x").strip()
+        if word == self.unset or (_NUMBER.fullmatch(number) and Decimal(number) == 1):
+            return None
+        if self.factors is None or not _NUMBER.fullmatch(number):
             raise self._refuse(name, text)
         try:
             return f"{self.factors.check(name, number):.15g}x"

@@ -122,9 +122,8 @@ class FormSpec:
             "motion_crossfade": NumberField(0, defaults.frames // 2, config.motion_crossfade),
         }
         for name in BRANCH_GUIDANCE_FIELDS:
-            fields[name] = NumberField(
-                0, max(20, getattr(config, name) or 0), getattr(config, name), None
-            )
+            scale = getattr(config, name)
+            fields[name] = NumberField(0, max(20, scale or 0), scale, None, "same as Guidance")
         fields["bypass_guidance_scale"] = NumberField(0, 5, config.bypass_guidance_scale, None)
         if (calibration := pipeline.speed_calibration) is not None or has_adverbs:
             factors = _build_factor_field(calibration) if calibration else None

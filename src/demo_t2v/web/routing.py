@@ -13,6 +13,8 @@ from dataclasses import replace
 from itertools import product
 from typing import Any, Final
 
+from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.inference.synthetic.default_model import (
@@ -111,26 +113,13 @@ def _substitute_grid(
 ) -> tuple[str, str, Sequence[str]]:
     """Return a grid's substituted content and motion prompts, plus notes on the changes."""
     prompts, motions = request.prompt.splitlines(), request.motion_prompt.splitlines()
-    columns = [substitute_prompt(model, prompt, motions[0], config).prompt for prompt in prompts]
-    rows, notes = [], []
-    for motion in motions:
-        substitutes = [
-            substitute_prompt(model, column, motion, config).motion for column in columns
-        ]
-        # A row uses one motion for all columns, so keep the motion if any subject can perform it.
-        row = motion if motion in substitutes else substitutes[0] or motion
-        # A substitute names the first column's character, but the row labels every column.
-        subject = parse_prompt(columns[0]).subject
-        is_shared = row != motion and len(columns) > 1
-        rows.append(
-            re.sub(rf"\ban? {subject.concept}\b", "it", row) if is_shared and subject else row
-        )
-        notes += [
-            f"{model} was not trained on {quote_value(column)} with the motion "
-            f"{quote_value(rows[-1])}."
-            for column, nearest in zip(columns, substitutes, strict=True)
-            if parse_actions(nearest or "") != parse_actions(row)
-        ]
+    columns = [_substitute_column(model, prompt, motions, config) for prompt in prompts]
+    rows = [_substitute_row(model, columns, motion, config) for motion in motions]
+    notes = [
+        f"{model} was not trained on {quote_value(column)} with the motion {quote_value(row)}."
+        for row, column in product(rows, columns)
+        if not _can_perform(model, column, row, config)
+    ]
     replacements = [
         f"{model} does not know {quote_value(truncate_text(typed, MAX_QUOTED_CHARS))}, "
         f"so the grid uses {quote_value(used)}."
@@ -140,6 +129,59 @@ def _substitute_grid(
     for prompt, motion in product(prompts, motions):
         notes += substitute_prompt(model, prompt, motion, config).reasons
     return "\n".join(columns), "\n".join(rows), [*replacements, *notes]
+
+
+def _substitute_column(
+    model: str, prompt: str, motions: Sequence[str], config: InferenceConfig
+) -> str:
+    """Return the substitute for a content prompt that can perform the most rows."""
+    substitutes = {substitute_prompt(model, prompt, motion, config).prompt for motion in motions}
+    return max(
+        sorted(substitutes),
+        key=lambda column: sum(_can_perform(model, column, motion, config) for motion in motions),
+    )
+
+
+def _substitute_row(
+    model: str, columns: Sequence[str], motion: str, config: InferenceConfig
+) -> str:
+    """Return the motion prompt that all columns of a row share, whatever their order."""
+    parsed = parse_motion_prompt(motion, config.fps, config.num_frames, notify=lambda _: None)
+    substitutes = {
+        text: _substitute_segment(model, columns, text, config)
+        for text in get_segment_texts(parsed)
+    }
+    if all(typed == used for typed, used in substitutes.items()):
+        return motion
+    return rewrite_segments(parsed, substitutes.__getitem__)
+
+
+def _substitute_segment(
+    model: str, columns: Sequence[str], text: str, config: InferenceConfig
+) -> str:
+    """Return the columns' substitute that is closest to `text`, or else the most common."""
+    substitutes = []
+    for column in columns:
+        substitute = substitute_prompt(model, column, text, config).motion or text
+        if substitute == text:
+            return text
+        if len(columns) > 1 and (subject := parse_prompt(column).subject):  # the row labels all
+            substitute = re.sub(rf"\ban? {subject.concept}\b", "it", substitute)
+        substitutes.append(substitute)
+    wanted = parse_actions(text)
+
+    def rank(substitute: str) -> tuple[int, int, int]:
+        shown = parse_actions(substitute)
+        actions = dict(shown).keys() & dict(wanted).keys()
+        return len(actions), len({*shown} & {*wanted}), substitutes.count(substitute)
+
+    return max(sorted(substitutes), key=rank)
+
+
+def _can_perform(model: str, prompt: str, motion: str, config: InferenceConfig) -> bool:
+    """Return True if the model would keep the actions of `motion` for a prompt's character."""
+    nearest = substitute_prompt(model, prompt, motion, config).motion
+    return parse_actions(nearest or "") == parse_actions(motion)
 
 
 def parse_actions(motion: str) -> list[tuple[str, str]]:
