@@ -3,12 +3,15 @@
 import re
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.visualization import frame_overlays
+from demo_t2v.web.error_messages import SERVER_ERROR
 from demo_t2v.web.examples import EXAMPLE_SEED, TINY_EXAMPLES
 from demo_t2v.web.generation import GenerationTask
 from demo_t2v.web.saving import SavePolicy
@@ -343,3 +346,93 @@ def test_an_example_keeps_typed_values(visitor):
     expect(visitor.field("Seed")).to_have_value(str(EXAMPLE_SEED))
     visitor.tab("Motion control")
     assert {label: visitor.field(label).input_value() for label in typed} == typed
+
+
+def test_a_grid_keeps_a_motion_that_only_a_later_column_can_perform(visitor):
+    visitor.settings(Frames=2)
+    visitor.tab("Grid")
+    visitor.field("Content prompts").fill(f"{DOG}\na woman on the beach")
+    visitor.field("Motion prompts").fill("she waves\nshe dances")
+    status = submit(visitor)
+    assert re.findall("--motion=([a-z ]+)", visitor.command) == ["it waves", "it dances"]
+    assert re.findall("not trained on '(.*?)'.*'(.*?)'", status) == [(DOG, "it waves")]
+
+
+def test_the_previous_result_is_marked_after_a_stop_or_an_error(visitor, hold, monkeypatch):
+    visitor.settings(Frames=2, Seed=41, Prompt="a deer runs")
+    submit(visitor)
+    previous = re.compile("^Previous result · seed 41.*instead of 'a deer runs'")
+    visitor.settings(Seed="x", Prompt=DOG)
+    assert submit(visitor).startswith("Seed must be")
+    expect(visitor.status.locator(".previous")).to_have_text(previous)
+    visitor.settings(Seed=42)
+    hold.before("_after_step", 1)
+    start(visitor)
+    hold.wait(visitor)
+    visitor.stop()
+    hold.release()
+    expect(visitor.status.locator(".previous")).to_have_text(previous)
+    error = RuntimeError("Cannot read /srv/Doe, Jane/m.bin")
+    monkeypatch.setattr(GenerationTask, "run", Mock(side_effect=error))
+    assert submit(visitor).startswith(SERVER_ERROR)
+    expect(visitor.status.locator(".previous")).to_have_text(previous)
+
+
+def test_captions_name_the_settings_that_differ(visitor):
+    visitor.settings(Frames=2, Seed=7, Prompt="a cat sits in the snow", Guidance=2)
+    for change in ({}, {"Guidance": 3}, {"Frames per second": 5}):
+        visitor.settings(**change)
+        submit(visitor)
+    captions = list_history(visitor).all_inner_texts()[:3]
+    assert [caption.partition("seed 7 · 1 step · ")[2] for caption in captions] == [
+        "frames per second 5 · guidance 3",
+        "frames per second 8 · guidance 3",
+        "frames per second 8 · guidance 2",
+    ]
+
+
+def test_the_opening_page_has_a_last_seed_and_a_reload_shows_changed_settings(visitor):
+    visitor.reopen()
+    button(visitor, "Last seed").click()
+    expect(visitor.field("Seed")).to_have_value(str(EXAMPLE_SEED))
+    visitor.settings(Steps=3, Frames=8, Guidance=2)
+    visitor.advanced_settings()
+    type_into(visitor, "Cache interval", "4")
+    titles = visitor.page.locator("#form .label-wrap > span:first-child")
+    changed = ["Settings: Steps 3, Frames 8, Guidance 2", "Advanced settings: Cache interval 4"]
+    expect(titles).to_have_text(changed)
+    visitor.page.reload()
+    expect(titles).to_have_text(changed)
+    expect(visitor.field("Steps")).to_be_hidden()
+    button(visitor, "Reset settings").click()
+    expect(titles).to_have_text(["Settings", "Advanced settings"])
+
+
+def test_the_default_speed_can_be_typed(visitor):
+    visitor.settings(Frames=2)
+    expect(visitor.field("Speed")).to_have_attribute("placeholder", "Default: normal")
+    for speed in ("normal", "1"):
+        type_into(visitor, "Speed", speed)
+        assert submit(visitor).startswith("1 video in")
+        assert "--speed" not in visitor.command
+
+
+def test_the_placeholder_of_a_new_row_is_gray(visitor):
+    button(visitor, "Add motion").click()
+    color = "(box, part) => getComputedStyle(box, part).color"
+    gray = visitor.field("Seed").evaluate(color, "::placeholder")
+    row = visitor.field("Motion 2")
+    assert row.evaluate(color, "::placeholder") == gray != row.evaluate(color)
+
+
+def test_the_attention_figure_shows_the_whole_timeline(visitor, monkeypatch):
+    render = Mock(wraps=frame_overlays._render_text)
+    monkeypatch.setattr(frame_overlays, "_render_text", render)
+    timeline = (
+        "0: it walks to the right; 5: it jumps; 11: it walks to the left and then it sits down"
+    )
+    visitor.tab("Attention maps")
+    visitor.field("Motion prompt").fill(timeline)
+    submit(visitor)
+    expect(visitor.panel.locator("img.attention")).to_be_visible()
+    assert timeline in " ".join(call.args[0] for call in render.call_args_list)

@@ -120,7 +120,10 @@ def expect_values(visitor, values):
 
 def expect_stopped(visitor):
     """Check the visible status. Gradio may mark the hidden queue position as failed."""
-    expect(visitor.status).to_have_text("Stopped.", use_inner_text=True)
+    expect(visitor.status).to_have_text(
+        re.compile(r"^Stopped\.\s*(Previous result|The video below is an example\.$|$)"),
+        use_inner_text=True,
+    )
 
 
 def expect_named(message, *parts):

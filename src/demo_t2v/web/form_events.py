@@ -146,6 +146,8 @@ class FormEvents:
             return {fields[name]: gr.update(**labels) for name, labels in described.items()}
 
         _watch([layout.model, fields["preset"]], show_defaults, layout.settings)
+        for accordion, inside in layout.accordions.items():
+            _list_changes_in_title(accordion, inside)
 
     def _connect_model_selector(self) -> None:
         """Update the descriptions and examples when the model changes."""
@@ -235,6 +237,13 @@ def open_tab(layout: PageLayout, tab: str, *texts: str) -> Updates:
         layout.prompt: boxes[0],
         layout.motion_prompt: boxes[1],
     }
+
+
+def _list_changes_in_title(accordion: gr.Accordion, fields: Sequence[Any]) -> None:
+    """Name the changed fields in an accordion's title, because they apply while it is closed."""
+    initial = [[field.label, field.value] for field in fields]
+    script = f"(...values) => listChanges({json.dumps([accordion.label, initial])}, values)"
+    gr.on([field.change for field in fields], None, fields, accordion, js=script)
 
 
 def _watch(inputs: Sequence[Any], function: Callable[..., Any], outputs: Sequence[Any]) -> None:

@@ -3,16 +3,31 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from demo_t2v.config.inference import get_label
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import escape_control_characters, format_count, truncate_text
-from demo_t2v.web.request import MAX_QUOTED_CHARS, MOTION_TABS, GenerationRequest
+from demo_t2v.web.request import (
+    ADVANCED_FIELDS,
+    BASIC_FIELDS,
+    MAX_QUOTED_CHARS,
+    MOTION_TABS,
+    GenerationRequest,
+    get_option_key,
+)
 
 HISTORY_LENGTH: Final = 24
 """Number of results kept per visitor. Older results lose their temporary files."""
+_COMPARED_FIELDS: Final = tuple(
+    name
+    for name in (*BASIC_FIELDS, *ADVANCED_FIELDS)
+    if name not in ("seed", "num_inference_steps")
+)
+"""The settings that a caption names only if they tell results apart."""
 
 
 @dataclass(frozen=True)
@@ -77,10 +92,7 @@ class GenerationResult:
         if request.tab in (*MOTION_TABS, "grid"):
             if request.motion_prompt:
                 parts.append(f"“{request.motion_prompt}”")
-            parts += [
-                f"{get_label(name).lower()} {str(value).removesuffix('.0')}"
-                for name, value in request.changed_motion_controls.items()
-            ]
+            parts += _format_options(request.changed_motion_controls)
         return escape_control_characters(" · ".join(parts).replace("\n", " / "))
 
 
@@ -99,6 +111,21 @@ class History:
         History(results[HISTORY_LENGTH:]).delete_files()
         return History(results[:HISTORY_LENGTH])
 
+    def get_caption(self, result: GenerationResult) -> str:
+        """Return a result's caption, with the settings that differ among results of its prompt."""
+        request = result.request
+        others = [
+            other.request.options
+            for other in self.results
+            if (other.request.prompt, other.request.model) == (request.prompt, request.model)
+        ]
+        differences = {
+            name: request.options.get(name)
+            for name in _COMPARED_FIELDS
+            if any(options.get(name) != request.options.get(name) for options in others)
+        }
+        return " · ".join([result.caption, *_format_options(differences)])
+
     def delete_files(self) -> None:
         """Delete the files of all results."""
         for result in self.results:
@@ -107,3 +134,19 @@ class History:
     def find(self, name: object) -> GenerationResult | None:
         """Return the result whose folder has this name, if it is still in the history."""
         return next((result for result in self.results if result.folder.name == name), None)
+
+
+def _format_options(options: Mapping[str, Any]) -> list[str]:
+    """Format each option that has a value, such as `guidance 3`."""
+    return [
+        f"{get_label(get_option_key(name)).lower()} {_format_value(name, value)}"
+        for name, value in options.items()
+        if value is not None
+    ]
+
+
+def _format_value(name: str, value: Any) -> str:
+    if name == "image":  # different uploads can have the same name
+        return f"{escape_control_characters(Path(value).name)} ({compute_short_hash(value)[:4]})"
+    numbers = value if isinstance(value, tuple) else (value,)
+    return "-".join(str(number).removesuffix(".0") for number in numbers)

@@ -96,6 +96,8 @@ class PageLayout:
         """The motion prompt of the last accepted one-click motion."""
         self.fields: dict[str, Any] = dict.fromkeys(limits.fields)
         """The component of each field, in the order of `FormSpec.fields`."""
+        self.accordions: dict[gr.Accordion, list[Any]] = {}
+        """The fields inside each collapsible group of settings."""
         self.example_videos: dict[str | None, tuple[Example, gr.HTML]] = {}
         self.example_prompts: list[gr.Button] = []
         self.example_panels: dict[str, gr.Column] = {}
@@ -155,14 +157,18 @@ class PageLayout:
         with gr.Row():
             self._add_fields("seed")
             self.random_seed, self.last_seed = (
-                gr.Button(text, size="sm", min_width=70, scale=1, elem_classes="seed")
-                for text in ("Random seed", "Last seed")
+                gr.Button(text, size="sm", min_width=70, scale=1, elem_classes="seed", elem_id=name)
+                for text, name in (("Random seed", "random-seed"), ("Last seed", "last-seed"))
             )
-        with gr.Accordion("Settings", open=False), gr.Row(elem_classes="fields"):
-            self._add_fields(*(name for name in BASIC_FIELDS if name != "seed"))
-        with gr.Accordion("Advanced settings", open=False), gr.Row(elem_classes="fields"):
-            self._add_fields(*(name for name in ADVANCED_FIELDS if name != "image"))
+        self._add_accordion("Settings", [name for name in BASIC_FIELDS if name != "seed"])
+        advanced = [name for name in ADVANCED_FIELDS if name != "image"]
+        self._add_accordion("Advanced settings", advanced)
         self.reset = gr.Button("Reset settings", size="sm", elem_id="reset")
+
+    def _add_accordion(self, title: str, names: Sequence[str]) -> None:
+        with gr.Accordion(title, open=False) as accordion, gr.Row(elem_classes="fields"):
+            self._add_fields(*names)
+        self.accordions[accordion] = [self.fields[name] for name in names]
 
     def _add_examples(self, config: InferenceConfig) -> None:
         """Create the example videos, example prompts and vocabulary list for one model."""

@@ -100,6 +100,15 @@ window.awaitResult = () => {
   };
 })();
 
+// Returns the update that appends the changed fields and their values to an accordion's title.
+window.listChanges = ([title, fields], values) => {
+  const changes = fields.flatMap(([label, initial], i) => {
+    const value = `${values[i] ?? ""}`.trim();
+    return value && value !== initial ? `${label} ${value.slice(0, 20)}` : [];
+  });
+  return { __type__: "update", label: changes.length ? `${title}: ${changes.join(", ")}` : title };
+};
+
 // Submits the open tab. History has no button of its own, so it generates the prompt above it.
 window.submitTab = () => {
   const buttons = [...document.querySelectorAll("button.start")];

@@ -28,7 +28,7 @@ window.timeline = (() => {
         const suffix = i ? ` ${i + 1}` : "";
         list.insertAdjacentHTML("beforeend", `<div class="timeline-row">
           <input aria-label="Frame${suffix}" placeholder="Frame" inputmode="numeric">
-          <input aria-label="Motion${suffix}" placeholder="Motion">
+          <input aria-label="Motion${suffix}" placeholder="Type a motion">
           <button type="button">Remove</button></div>`);
       }
       list.children[i].querySelectorAll("input").forEach((cell, j) => {
