@@ -256,6 +256,9 @@ def test_times_without_an_end_or_a_unit_are_refused(open_table, table):
         ("point", '"[1, 5]"', '"[6, 2]"'),
         ("score", '"0,5"', '"0,75"'),
         ("clip_id", "1-2", "1-3"),
+        ("relevant_clip_ids", '"[1, 2]"', '"[3, 4]"'),
+        ("timezone_offset", "2", "2"),
+        pytest.param("track", *(f'"{[[0, end]] * 200}"' for end in (1, 2)), id="keypoints"),
         ("start_image", "1.png", "2.png"),
         ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00"),
         ("timestamp", "20240501-100000", "20240502-110000"),
@@ -325,6 +328,13 @@ def test_unknown_column_of_ranges_is_refused_with_advice_that_works(open_table, 
         open_table(table.format("window"))
     assert_own_scenes(sample(open_table(table.format("timestamp"))))
     assert not open_table(table.format("ignored_window")).has_time_ranges
+
+
+def test_column_is_refused_only_if_most_filled_cells_are_pairs(open_table):
+    table = "file;labels;caption / @;[1, 2];a / @;[3, 4];b / @;{0};c / @;{0};d / @;{0};e"
+    assert not open_table(table.format("[1, 2, 3]")).has_time_ranges
+    with pytest.raises(ClipError, match="different pairs of numbers in `labels`"):
+        open_table(table.format("[]"))
 
 
 @pytest.mark.parametrize("times", ["20,30", "5,4", "4,4"])

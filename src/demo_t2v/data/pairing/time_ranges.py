@@ -50,7 +50,7 @@ _NEGATIVE: Final = re.compile(r"""(^|[,;(\['"])\s*-\d|^\[.*\s-\d""")
 _WHOLE_VIDEO: Final = re.compile(r"""[\s(\['"]*0([.,]0+)?['",;\s]+-1([.,]0+)?[\s)\]'"]*""")
 _NEAR_ZERO: Final = re.compile(r"-0[.,][0-4]\d*")
 """Matches the slightly negative start that ffprobe reports for many files."""
-_NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
+NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
 """Ways in which tables mark a missing value."""
 _START: Final = re.compile("start|begin")
 _END: Final = re.compile(r"(^|_)(end|stop)")
@@ -104,9 +104,9 @@ class TimeColumns:
         if _WHOLE_VIDEO.fullmatch(" ".join(texts)):
             return [0, math.inf]
         if len(texts) == 2:  # an empty cell leaves that side open
-            is_from_start = texts[0].lower() in _NO_TIME or _NEAR_ZERO.fullmatch(texts[0])
+            is_from_start = texts[0].lower() in NO_TIME or _NEAR_ZERO.fullmatch(texts[0])
             start = 0 if is_from_start else self._parse_time(texts[0])
-            end = math.inf if texts[1].lower() in _NO_TIME else self._parse_time(texts[1])
+            end = math.inf if texts[1].lower() in NO_TIME else self._parse_time(texts[1])
             return [start, start + end if self.has_duration else end]
         text = re.sub(r"(?<=\d)\s+(?=m?s\b)", "", texts[0])
         parts = re.split(rf"\s*{_DASH}\s*", text.strip("[]()"))  # keeps decimal commas
@@ -163,7 +163,7 @@ def get_unit(name: str) -> str:
 
 def _lacks_position(text: str) -> bool:
     """Return True if a cell is empty or holds a date."""
-    return text.lower() in _NO_TIME or _DATE.match(text) is not None
+    return text.lower() in NO_TIME or _DATE.match(text) is not None
 
 
 def _is_date_or_decimal(text: str) -> bool:

@@ -16,6 +16,7 @@ from demo_t2v.data.pairing.columns import Cells, format_path
 from demo_t2v.data.pairing.pairs import AmbiguityError
 from demo_t2v.data.pairing.time_ranges import (
     IGNORED_PREFIX,
+    NO_TIME,
     TIME_NAME,
     TimeColumns,
     get_unit,
@@ -25,13 +26,15 @@ from demo_t2v.data.pairing.time_ranges import (
 )
 from demo_t2v.data.video.sampling import ClipSamplingConfig, TimeRange
 
-_START_WORD: Final = re.compile(r"(start|begin)(_?(idx|index))?|onset|offset")
+_START_WORD: Final = re.compile(r"(start|begin)(_?(idx|index))?|onset|(?<!zone_)(?<!zone)offset")
 _NOT_A_RANGE: Final = re.compile(
-    r"(^|_)(id|hw|wh|dims?|ratio)$|size|resolution|shape|dimension|width|height|aspect"
+    r"(^|_)(ids?|hw|wh|dims?|ratio)$|size|resolution|shape|dimension|width|height|aspect"
 )
 """Matches the name of a column whose pairs are frame sizes, or IDs such as `3-12`."""
 _MIN_FRACTION: Final = 0.9
 """Fraction of a column's cells that must look like times. Real tables have a few faulty rows."""
+_MAX_CELL_LENGTH: Final = 1000
+"""Longer cells are skipped, because parsing embeddings or keypoints would take many seconds."""
 _OPENED_VIDEOS: Final = 20
 _NEAR_ZERO_SECONDS: Final = 0.1
 """An earlier start counts as 0, because ffprobe reports such starts for many whole files."""
@@ -73,15 +76,19 @@ def check_no_unread_times(
 
 
 def _holds_ranges_of_one_video(cells: Sequence[Any], videos: Sequence[tuple[str, ...]]) -> bool:
-    """Return True if the cells hold increasing pairs that differ between the rows of a video."""
-    rows = [
-        (video, tuple(pairs))
-        for video, cell in zip(videos, cells, strict=False)
-        if any(video) and (pairs := parse_pairs(format_path(cell)))
+    """Return True if most cells hold increasing pairs that differ between the rows of a video."""
+    if len({*videos}) == len(videos):
+        return False
+    filled = [
+        (video, text)
+        for video, text in zip(videos, map(format_path, cells), strict=False)
+        if any(video) and text.lower() not in NO_TIME and len(text) <= _MAX_CELL_LENGTH
     ]
+    rows = [(video, tuple(pairs)) for video, text in filled if (pairs := parse_pairs(text))]
     ordered = [(video, pairs) for video, pairs in rows if all(p.start <= p.end for p in pairs)]
     return (
-        len(ordered) >= _MIN_FRACTION * len(rows)
+        2 * len(rows) > len(filled)  # some lists of labels have two items too
+        and len(ordered) >= _MIN_FRACTION * len(rows)
         and any(pair.start < pair.end for _, pairs in ordered for pair in pairs)
         and len({*ordered}) > len({video for video, _ in ordered})
     )
