@@ -16,7 +16,7 @@ from PIL import Image
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.core.errors import ClipError
+from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.core.signals import StopSignal
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
@@ -214,6 +214,21 @@ def test_leftovers_of_a_kill_do_not_block_the_rerun(config, monkeypatch, name, i
         )
     encode(config)
     assert_complete(config)
+
+
+def test_full_disk_does_not_delete_the_file_of_a_running_process(config, monkeypatch):
+    running = config.latents / ".00000.latents.parts/..1a.partial"
+
+    def start_other_process(_):
+        if not running.parent.exists():
+            running.parent.mkdir()
+            running.write_bytes(b"half")
+        return Mock(free=0)
+
+    monkeypatch.setattr(shutil, "disk_usage", start_other_process)
+    with pytest.raises(ConfigError, match="Not enough disk space"):
+        encode(config)
+    assert running.exists()
 
 
 def test_run_on_a_table_that_is_now_refused_continues_after_renaming(config, tmp_path, monkeypatch):

@@ -39,6 +39,8 @@ class DiskSpaceChecker:
         self._chunks = chunks
         self._stale_chunks = stale_chunks
         self._checked_features: set[str] = set()
+        self._leftovers = _list_unfinished_files(folder)
+        """Temporary files that appear later belong to running processes, such as other ranks."""
 
     def check_chunk_fits(self, chunk: ChunkEncoder) -> None:
         """Raise ConfigError if the files of an encoded chunk cannot be written."""
@@ -87,12 +89,12 @@ class DiskSpaceChecker:
         )
 
     def remove_unfinished_files(self) -> bool:
-        """Delete the temporary files next to the parts, and return True if any was deleted.
+        """Delete the temporary files that predate this object, and return True if any was deleted.
 
         A killed process leaves one as large as a cache file. Call this only if space is short,
-        because the file may belong to a running process, which must then write it again.
+        because the file may still belong to a running process, which must then write it again.
         """
-        files = [file for folder in self._folder.glob(".*.parts") for file in folder.glob(".*")]
+        files = [file for file in self._leftovers if file.exists()]
         for file in files:
             remove_if_possible(file)
         return not all(file.exists() for file in files)
@@ -104,3 +106,12 @@ class DiskSpaceChecker:
     def _list_absent_chunks(self, name: str, numbers: Sequence[int]) -> list[int]:
         """Return the chunks among `numbers` that have no file for the feature `name`."""
         return [n for n in numbers if not get_feature_path(self._folder, n, name).exists()]
+
+
+def _list_unfinished_files(cache: Path) -> list[Path]:
+    """List the temporary files next to the parts of a cache."""
+    files: list[Path] = []
+    for folder in cache.glob(".*.parts"):
+        with suppress(FileNotFoundError):  # another process has finished the chunk
+            files += folder.glob(".*")
+    return files
