@@ -6,6 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from huggingface_hub import constants
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.hub import download
+from demo_t2v.loaders.hub_download import HubModel
 from demo_t2v.weights.convert import folder_download
 from demo_t2v.weights.convert.download import resolve_official_paths
 from helpers import in_process
@@ -144,6 +146,29 @@ def test_killed_download_does_not_fill_the_disk(tmp_path, monkeypatch, options, 
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full if killed.exists() else usage)
     done = in_process.run(tmp_path, "download", "demo", *options)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_model_download_on_a_full_disk_deletes_only_idle_files(
+    tmp_path, monkeypatch, hub, is_running
+) -> None:
+    """Another machine's download holds no lock here, but writes during the wait."""
+    files = {"config.json": "{}", "diffusion_pytorch_model.safetensors": "weights"}
+    for name, text in files.items():
+        (hub.folder / "Ryan-PR/DEMO" / name).write_text(text)
+    partial = write_blob(tmp_path / "custom", "a.1.incomplete", 0)
+
+    def wait(seconds: float) -> None:
+        os.utime(partial, None if is_running else (time.time() - seconds,) * 2)
+
+    monkeypatch.setattr("demo_t2v.core.hub.time", SimpleNamespace(sleep=wait))
+    usage = shutil.disk_usage(tmp_path)
+    full = usage._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full if partial.exists() else usage)
+    model = HubModel("Ryan-PR/DEMO", ["config.json"], options={"cache_dir": tmp_path / "custom"})
+    with pytest.raises(UserError, match="Not enough disk") if is_running else nullcontext():
+        model.read_large_download()
+    assert partial.exists() == is_running
 
 
 @pytest.mark.usefixtures("hub")
