@@ -102,16 +102,17 @@ def test_motion_prompts_are_checked(
 
 
 @pytest.mark.parametrize(
-    ("options", "warns"),
+    ("command", "options", "warns"),
     [
-        ("--model tiny --lora lora", False),
-        ("--model lora", False),
-        ("--model tiny --lora lora --lora-strength 0", True),
+        ("generate", "--model tiny --lora lora", False),
+        ("generate", "--model lora", False),
+        ("explain", "--model lora", False),
+        ("generate", "--model tiny --lora lora --lora-strength 0", True),
     ],
 )
 @pytest.mark.slow
 def test_only_a_video_without_a_lora_warns(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, options: str, warns: bool
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, command: str, options: str, warns: bool
 ) -> None:
     pipeline = DemoPipeline.from_pretrained("tiny")
     add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=2)
@@ -119,7 +120,7 @@ def test_only_a_video_without_a_lora_warns(
         if "lora_B" in name:
             torch.nn.init.constant_(weight, 0.01)
     pipeline.save_lora_weights(tmp_path / "lora")
-    words = ("generate", "a man does jumping jacks", "--steps", 1, "--frames", 4)
+    words = (command, "a man does jumping jacks", "--steps", 1, "--frames", 4)
     done = in_process.run(tmp_path, *words, *options.split())
     assert done.returncode == 0, done.stderr
     assert ("not trained on" in caplog.text + done.stderr) == warns

@@ -147,6 +147,7 @@ def resolve(
     check_pipeline_class(name, files.read_index(), demo_only or to_train)
     files.check_resources(InferenceConfig(dtype="float32" if to_train else "auto"))
     model = ModelInfo.read(name, files.fetch())
+    model = replace(model, has_merged_lora=files.source.kind == "lora")
     return ModelInfo.read(name, merge_adapted_model(model)) if to_train and model.base else model
 
 
