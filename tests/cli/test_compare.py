@@ -18,6 +18,8 @@ from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference import model_loading
 from demo_t2v.inference.outputs import OutputFolder, read_manifest
+from demo_t2v.loaders.lora.demo import add_lora
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers import in_process
@@ -303,6 +305,32 @@ def test_weights_that_change_before_their_turn_stop_the_comparison(work):
     assert "The weights of model=other have changed" in done.stderr
     assert [file.parent.name for file in work.glob("out/*/*.mp4")] == ["model-model"]
     assert "model=model: 1 reused" in run(work, line).stderr
+
+
+@pytest.mark.slow
+def test_lora_that_changes_before_its_turn_stops_the_comparison(work):
+    pipeline = DemoPipeline.from_pretrained(work / "model")
+    add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=2)
+
+    def save_lora(value):
+        for name, weight in pipeline.unet.named_parameters():
+            if "lora_B" in name:
+                weight.data.fill_(value)
+        pipeline.save_lora_weights(work / "lora")
+
+    def write_and_change_lora(folder, *arguments):
+        save_lora(0.02)
+        return write(folder, *arguments)
+
+    save_lora(0.01)
+    write = OutputFolder.write
+    line = "compare 'a car' --model model --steps 1 --frames 2 --vary lora=default,lora --out out"
+    with patch.object(OutputFolder, "write", write_and_change_lora):
+        done = in_process.run(work, *shlex.split(line))
+    assert done.returncode == 1
+    assert "The weights of lora=lora have changed" in done.stderr
+    assert len([*work.glob("out/*/*.mp4")]) == 1
+    assert run(work, line).stderr.count(": 1 reused") == 1
 
 
 def test_folder_is_locked_until_its_holder_is_killed(work):
