@@ -13,7 +13,7 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE, RunFolder
 from demo_t2v.evaluation.model_card import ModelCardInfo, write_model_card
 from demo_t2v.loaders.lora.files import find_lora_file
-from demo_t2v.loaders.training_runs import Checkpoint, find_latest_weights
+from demo_t2v.loaders.training_runs import Checkpoint, find_export_step, find_latest_weights
 from demo_t2v.weights.run_snapshots import read_run_snapshots
 
 START = 1_700_000_000
@@ -123,3 +123,15 @@ def test_card_refuses_the_outdated_export_of_a_full_model(tmp_path):
     (run.final / LORA_WEIGHTS).unlink()
     with pytest.raises(EvaluationError, match=r"trained further.*00000020"):
         write_model_card(tmp_path, ModelCardInfo())
+
+
+@pytest.mark.parametrize(("weight", "step"), [(2.0, 20), (1.0, 10)])
+def test_weights_reveal_the_step_of_an_export_that_is_older_by_file_time(tmp_path, weight, step):
+    run = write_run(tmp_path, finished=True, exported_at=0)
+    write_records(run, {0: 10, 10: 20}, 20, 20)
+    (run.final / LORA_WEIGHTS).unlink()
+    (run.final / "unet").mkdir()
+    save_file({"weight": torch.tensor([weight])}, run.final / "unet/model.safetensors")
+    save_file({"unet.weight": torch.tensor([2.0])}, run.get_checkpoint(20) / RAW_WEIGHTS)
+    assert find_export_step(run, run.final / MODEL_INDEX) == step
+    assert (find_latest_weights(tmp_path) == run.final) == (step == 20)

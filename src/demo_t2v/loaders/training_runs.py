@@ -30,6 +30,7 @@ from demo_t2v.core.run_folder import (
     parse_step,
 )
 from demo_t2v.core.shell import join_command
+from demo_t2v.core.weight_files import read_tensor_starts
 from demo_t2v.loaders.fingerprint import fingerprint_weights
 from demo_t2v.loaders.lora_record import read_lora_record
 
@@ -166,7 +167,25 @@ def find_export_step(run: RunFolder, exported: Path) -> int | None:
 
 def _is_saved_after(checkpoint: Path, exported: Path) -> bool:
     state = checkpoint / STATE_FILE
-    return state.is_file() and state.stat().st_mtime > exported.stat().st_mtime
+    is_newer = state.is_file() and state.stat().st_mtime > exported.stat().st_mtime
+    # Copying a run gives its files new times, in any order.
+    return is_newer and not _has_unet_of(exported.parent, checkpoint)
+
+
+def _has_unet_of(model: Path, checkpoint: Path) -> bool:
+    """Return True if a model folder's UNet has the EMA or non-EMA weights of a checkpoint."""
+    for name in (EMA_WEIGHTS, RAW_WEIGHTS):
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            saved = read_tensor_starts(checkpoint / name)
+            exported = {
+                f"unet.{key}": start
+                for file in model.glob("unet/*.safetensors")
+                for key, start in read_tensor_starts(file).items()
+            }
+            shared = saved.keys() & exported.keys()
+            if shared and all(saved[key] == exported[key] for key in shared):
+                return True
+    return False
 
 
 def is_ahead_of_export(checkpoint: Path, run: RunFolder, exported: Path) -> bool:
