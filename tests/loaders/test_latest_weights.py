@@ -19,7 +19,7 @@ from demo_t2v.weights.run_snapshots import read_run_snapshots
 START = 1_700_000_000
 
 
-def write_run(folder: Path, finished: bool, exported_at: int) -> RunFolder:
+def write_run(folder: Path, finished: bool, exported_at: int, **model: float) -> RunFolder:
     """Write steps 10 and 20 at those seconds, and a `final/` with both a model index and a LoRA."""
     run = RunFolder(folder)
     for step in (10, 20):
@@ -38,7 +38,7 @@ def write_run(folder: Path, finished: bool, exported_at: int) -> RunFolder:
             precision=None,
             finished=finished and step == 20,
             sources={},
-            model={},
+            model=model,
         ).write(checkpoint)
         os.utime(checkpoint / STATE_FILE, (START + step, START + step))
     run.final.mkdir()
@@ -135,3 +135,15 @@ def test_weights_reveal_the_step_of_an_export_that_is_older_by_file_time(tmp_pat
     save_file({"unet.weight": torch.tensor([2.0])}, run.get_checkpoint(20) / RAW_WEIGHTS)
     assert find_export_step(run, run.final / MODEL_INDEX) == step
     assert (find_latest_weights(tmp_path) == run.final) == (step == 20)
+
+
+@pytest.mark.parametrize(
+    ("file", "latest"), [("config.json", "00000020"), (LORA_WEIGHTS, "final")], ids=["base", "fast"]
+)
+def test_lora_run_does_not_stand_for_the_base_model_in_its_export(tmp_path, file, latest):
+    run = write_run(tmp_path, finished=True, exported_at=0, lora_scale=1.0)
+    write_records(run, {0: 20}, 20, 20)
+    (run.final / "unet").mkdir()
+    (run.final / "unet" / file).touch()
+    model = find_latest_weights(tmp_path)
+    assert (model.folder if isinstance(model, Checkpoint) else model).name == latest

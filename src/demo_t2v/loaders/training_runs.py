@@ -216,6 +216,12 @@ def _find_first_file(folders: Sequence[Path], names: Sequence[str]) -> Path | No
     return next(filter(Path.is_file, files), None)
 
 
+def _holds_lora_base(run: RunFolder, checkpoint: Checkpoint) -> bool:
+    """Return True if the model in `final/` is only the base of the LoRA that the run trains."""
+    is_lora = bool((checkpoint.state.model or {}).get("lora_scale"))
+    return is_lora and (run.final / "unet/config.json").is_file()  # a distilled model has none
+
+
 def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoint | Path:
     """Return the checkpoint at `path`, or the weights with the most steps if `path` is a run.
 
@@ -238,10 +244,9 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
     if (exported := run.final / MODEL_INDEX).is_file():
         if latest is None or not latest.is_complete_model:
             return run.final
-        wins_tie = prefer_checkpoint and find_export_step(run, exported) == parse_step(
-            latest.folder
-        )
-        if not (wins_tie or is_ahead_of_export(latest.folder, run, exported)):
+        is_tie = find_export_step(run, exported) == parse_step(latest.folder)
+        is_ahead = is_ahead_of_export(latest.folder, run, exported)
+        if not (is_ahead or (is_tie and prefer_checkpoint) or _holds_lora_base(run, latest)):
             return run.final
     if latest is None:
         raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")
