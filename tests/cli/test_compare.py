@@ -19,9 +19,11 @@ from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference import model_loading
 from demo_t2v.inference.outputs import OutputFolder, read_manifest
 from demo_t2v.loaders.lora.demo import add_lora
+from demo_t2v.loaders.sources import locate
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.resolve import ModelFiles
 from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.quick_models import cached_loading, quick_models  # noqa: F401
@@ -155,6 +157,8 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
     ):
         run(work, f"generate 'a car' --steps 1 --frames 3 {options} --out {name}")
         assert read_files(work / "out" / name) == read_files(work / name)
+    for name in ("run", "run/final", "run/checkpoints/00000001"):  # no warning about unknown words
+        assert ModelFiles(locate(str(work / name))).is_lora == bool(lora)
     assert read_files(work / "base") != read_files(work / "final-step-3")
     refused = in_process.run(work, "compare", "a car", "--run", "run", "--out", "run")
     assert_one_line(refused, 2, "is the run itself")

@@ -119,7 +119,7 @@ class ModelInfo:
     checkpoint_defaults: CheckpointDefaults | None = None
     """What a recognized checkpoint or LoRA changes in `defaults`. Pipelines do not store this."""
     has_merged_lora: bool = False
-    """True if `name` is a LoRA, and `folder` holds its base model with the LoRA merged in."""
+    """True if `name` is a LoRA or its run, and `folder` holds the base with the LoRA merged in."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:

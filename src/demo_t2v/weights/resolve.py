@@ -22,12 +22,17 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.path_checks import path_exists
-from demo_t2v.core.run_folder import MODEL_INDEX
+from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX
 from demo_t2v.loaders.base_model import select_weights_version
 from demo_t2v.loaders.components import check_component
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import Source, is_hub_id, is_official_checkpoint, locate
-from demo_t2v.loaders.training_runs import Checkpoint, find_latest_weights, is_training_output
+from demo_t2v.loaders.training_runs import (
+    Checkpoint,
+    find_latest_weights,
+    is_training_output,
+    list_checkpoint_models,
+)
 from demo_t2v.weights.cached_models import (
     convert_checkpoint,
     convert_official_weights,
@@ -73,6 +78,15 @@ class ModelFiles:
             from demo_t2v.weights.minimal_download import MinimalHubModel  # imports the Hub client
 
             self._hub = MinimalHubModel(source.name, replaced=replaced)
+
+    @property
+    def is_lora(self) -> bool:
+        """True for a LoRA, or its run or checkpoint, which `fetch` merges into its base model."""
+        path = self.source.path
+        if self.source.kind != "run":
+            return self.source.kind == "lora"
+        own = path if path.is_dir() else path.parent
+        return (max(list_checkpoint_models(path), default=own) / LORA_WEIGHTS).is_file()
 
     def read_index(self) -> Mapping[str, Any]:
         """Return `model_index.json`, or for a model that must be converted, only its class."""
@@ -147,7 +161,7 @@ def resolve(
     check_pipeline_class(name, files.read_index(), demo_only or to_train)
     files.check_resources(InferenceConfig(dtype="float32" if to_train else "auto"))
     model = ModelInfo.read(name, files.fetch())
-    model = replace(model, has_merged_lora=files.source.kind == "lora")
+    model = replace(model, has_merged_lora=files.is_lora)
     return ModelInfo.read(name, merge_adapted_model(model)) if to_train and model.base else model
 
 
@@ -179,7 +193,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         model = ModelInfo.read(name, folder).with_custom_weights(config)
     if model.checkpoint_defaults:
         model.checkpoint_defaults.report(config)
-    return replace(model, has_merged_lora=files.source.kind == "lora")
+    return replace(model, has_merged_lora=files.is_lora)
 
 
 def _check_max_memory(model: ModelInfo, config: InferenceConfig) -> None:
