@@ -283,7 +283,8 @@ def test_columns_keep_the_same_seeds_after_rows_move(work):
     assert "generated" not in messages
 
 
-@pytest.mark.parametrize("video_format", ["mp4", pytest.param("png", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("video_format", ["mp4", "png"])
 def test_videos_are_reused_under_a_new_column_name(work, video_format):
     line = f"compare 'a car' --model model --frames 2 --format {video_format} --out out"
     run(work, f"{line} --steps 1 --vary seed=1,2")
@@ -293,6 +294,7 @@ def test_videos_are_reused_under_a_new_column_name(work, video_format):
     assert len(read_scores(work / "out")) == 4
 
 
+@pytest.mark.slow
 def test_weights_that_change_before_their_turn_stop_the_comparison(work):
     shutil.copytree(work / "model", work / "other")
     write = OutputFolder.write
@@ -337,6 +339,7 @@ def test_lora_that_changes_before_its_turn_stops_the_comparison(work):
     assert run(work, line).stderr.count(": 1 reused") == 1
 
 
+@pytest.mark.slow
 def test_folder_is_locked_until_its_holder_is_killed(work):
     code = (
         "import pathlib; from demo_t2v.core.folder_lock import lock_folder\n"

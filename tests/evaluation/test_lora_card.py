@@ -103,6 +103,7 @@ def test_card_has_a_working_command_and_no_local_path(
     assert_one_line(refused, 2, "contains no videos generated")
 
 
+@pytest.mark.slow
 def test_examples_use_the_strength_of_the_samples(
     run: Path, flat_folder: Path, tmp_path: Path
 ) -> None:

@@ -63,6 +63,7 @@ def test_unrelated_loras_go_to_both_experts():
     assert list_experts("hat", "dog") == [[BOTH], [BOTH, BOTH]]
 
 
+@pytest.mark.slow
 def test_ambiguous_pair_needs_an_expert_only_if_the_model_has_two():
     with pytest.raises(ConfigError, match="--lora-expert"):
         list_experts("a_H", "a_L")
