@@ -155,8 +155,8 @@ def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixtu
     assert resolve("run").folder == Path("run/final")
     os.utime("run/final/model_index.json", (0, 0))  # a copy may have any times
     assert resolve("run").folder == Path("run/final")
-    Path("run/config_history.json").unlink()  # now the times suggest that training continued
-    assert resolve("run").fingerprint == resolve(str(LAST)).fingerprint
+    Path("run/config_history.json").unlink()  # the weights still show that it is current
+    assert resolve("run").folder == Path("run/final")
     shutil.rmtree("run/final")
     (LAST / "average.safetensors").write_bytes(b"")
     assert resolve("run").fingerprint == resolve("run/checkpoints/00000002").fingerprint
