@@ -412,7 +412,7 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
     pipeline = WanMotionPipeline(**parts)
     config = get_model_info(pipeline).resolve_config(InferenceConfig(compile=True))
-    get_calls(pipeline).configure_pipeline(config)
+    get_calls(pipeline).compile_denoisers()
     assert compiled == [parts["transformer"], parts["transformer_2"]]
     assert get_calls(pipeline).get_pipeline_arguments(config)["guidance_scale_2"] == 3.0
     for change, second in (
