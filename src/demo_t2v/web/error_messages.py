@@ -1,4 +1,4 @@
-"""Decide what a visitor learns about an error, and what goes only to the server's log.
+"""Format error messages for visitors, and log the details on the server.
 
 An error keeps its text only if it was built from the visitor's own request. Any other text may
 quote a path of the server, so the visitor gets a fixed sentence.
