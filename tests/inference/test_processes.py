@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -218,20 +219,34 @@ def kill_one(workdir: Path, out: str, rng: random.Random) -> bool:
         return launcher.wait(TIMEOUT) != 0
 
 
+def find_unrecorded(folder: Path) -> set[str]:
+    """Return the videos that the manifest lacks, which a rerun sets aside and generates again."""
+    recorded = {entry["file"] for entry in manifest(folder)}
+    return {video.name for video in folder.glob("p*.mp4")} - recorded
+
+
 @needs_launcher
 @pytest.mark.slow
 @needs_proc
 def test_run_resumes_after_workers_are_killed(workdir: Path, reference: dict[str, str]) -> None:
     rng, out = random.Random(10), "killed"
-    killed = sum(kill_one(workdir, out, rng) for _ in range(3))
+    killed, unrecorded = 0, set()
+    for _ in range(3):
+        killed += kill_one(workdir, out, rng)
+        unrecorded |= find_unrecorded(workdir / out)
     assert killed >= 1
+    # A kill between a video and its record is rare, so always leave one such video.
+    if lines := manifest(workdir / out):
+        kept = "".join(f"{json.dumps(line)}\n" for line in lines[:-1])
+        (workdir / out / MANIFEST).write_text(kept, "utf-8")
+    unrecorded |= find_unrecorded(workdir / out)
     for left in (workdir / out).glob(".*.partial"):  # make the leftovers look over a day old
         os.utime(left, (0, 0))
     (done,) = launch([*TORCHRUN, *generate_args(out)], folders=[workdir])
     assert done.returncode == 0, done.stderr
-    if not done.stdout:  # nothing was left to generate, so no cleanup ran
-        for left in (workdir / out).glob(".*.partial"):
-            left.unlink()
+    backups = workdir / out / ".changed"
+    assert {video.name for video in backups.glob("*/*.mp4")} == unrecorded
+    shutil.rmtree(backups, ignore_errors=True)
     assert hashes(workdir / out) == reference
 
 
