@@ -309,6 +309,13 @@ def test_start_without_a_partner_is_refused_with_advice_that_works(open_table, c
         ("start_x", ["2", "3"]),
         ("shape", ['"[480, 640]"', '"[720, 1280]"']),
         ("other", ['"[480, 640]"', '"[720, 1280]"']),
+        ("labels", ['"[1, 2]"', '"[3, 4]"']),
+        ("sentiment", ['"[0.2, 0.8]"', '"[0.4, 0.6]"']),
+        ("window", ['"[2, 9.5]"', '"[30, 37.5]"']),  # clips that are already cut
+        ("window", ['"[0, 7.5]"', '"[0, 7.5]"']),
+        ("from", ["YouTube", "Pexels"]),
+        ("from", ["2019", "2021"]),
+        ("duration_in_seconds", ["7", "7"]),
     ],
 )
 def test_videos_with_one_row_and_no_range_are_used_whole(open_table, tmp_path, column, starts):
@@ -328,6 +335,26 @@ def test_unknown_column_of_ranges_is_refused_with_advice_that_works(open_table, 
         open_table(table.format("window"))
     assert_own_scenes(sample(open_table(table.format("timestamp"))))
     assert not open_table(table.format("ignored_window")).has_time_ranges
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells"),
+    [
+        ("relevant_windows", "[[3, 7]]"),
+        ("moment", "0:03-0:07"),
+        ("from;to", "3;7"),
+        ("time_from;time_to", "0:03;0:07"),
+        ("from_frame;to_frame", "24;56"),
+        ("t0;t1", "3;7"),
+        ("frame_0;frame_1", "24;56"),
+        ("In;Out", "3;7"),
+    ],
+)
+def test_range_under_another_name_is_refused_with_one_row_per_video(open_table, columns, cells):
+    table = f"file;{{}};caption / @;{cells};day"
+    with pytest.raises(ClipError, match=f"`ignored_{columns.split(';')[0].lower()}`"):
+        open_table(table.format(columns))
+    assert not open_table(table.format(f"ignored_{columns}")).has_time_ranges
 
 
 def test_column_is_refused_only_if_most_filled_cells_are_pairs(open_table):

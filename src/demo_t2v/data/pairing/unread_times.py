@@ -26,7 +26,12 @@ from demo_t2v.data.pairing.time_ranges import (
 )
 from demo_t2v.data.video.sampling import ClipSamplingConfig, TimeRange
 
-_START_WORD: Final = re.compile(r"(start|begin)(_?(idx|index))?|onset|(?<!zone_)(?<!zone)offset")
+_START_WORD: Final = re.compile(
+    r"(start|begin)(_?(idx|index))?|onset|(?<!zone_)(?<!zone)offset|^from(?![a-z])|_from$"
+    r"|^t_?0$|(?<=^time)_?0$|(?<=^frame)_?0$|^in(_?(point|time))?$|^time_?in$"
+)
+_RANGE_WORD: Final = re.compile(r"(^|_)(window|moment|interval|period|span|segment|time)s?($|_)")
+"""Matches the name of a column whose pairs are checked even if each video has only one row."""
 _NOT_A_RANGE: Final = re.compile(
     r"(^|_)(ids?|hw|wh|dims?|ratio)$|size|resolution|shape|dimension|width|height|aspect"
 )
@@ -52,17 +57,17 @@ def check_no_unread_times(
 ) -> None:
     """Raise AmbiguityError for a column of ranges, or of starts that lie inside their videos.
 
-    `find_file` returns the video of a row. Without it, starts are not checked.
+    `find_file` returns the video of a row. Without it, only the rows of one video are compared.
     """
     videos = list_videos_of_rows(columns, path)
     for name, cells in columns.items():
         if name in path or name.startswith(IGNORED_PREFIX):
             continue
-        if not _NOT_A_RANGE.search(name) and _holds_ranges_of_one_video(cells, videos):
+        if not _NOT_A_RANGE.search(name) and _holds_ranges(name, cells, videos, find_file):
             raise AmbiguityError(
-                f"{table}: The rows of a video have different pairs of numbers in `{name}`, which "
-                f"may be time ranges. To train on these ranges, rename `{name}` to `timestamp` if "
-                f"it holds seconds, or to `cut` if it holds frames. {suggest_ignoring(name)}"
+                f"{table}: The rows have different pairs of numbers in `{name}`, which may be "
+                f"time ranges. To train on these ranges, rename `{name}` to `timestamp` if it "
+                f"holds seconds, or to `cut` if it holds frames. {suggest_ignoring(name)}"
             )
         is_start = _START_WORD.search(name) and TIME_NAME.fullmatch(_START_WORD.sub("start", name))
         if is_start and find_file:
@@ -75,23 +80,43 @@ def check_no_unread_times(
                 )
 
 
-def _holds_ranges_of_one_video(cells: Sequence[Any], videos: Sequence[tuple[str, ...]]) -> bool:
-    """Return True if most cells hold increasing pairs that differ between the rows of a video."""
-    if len({*videos}) == len(videos):
+def _holds_ranges(
+    name: str,
+    cells: Sequence[Any],
+    videos: Sequence[tuple[str, ...]],
+    find_file: Callable[[int], Path] | None,
+) -> bool:
+    """Return True for pairs that differ within a video, or for named ranges inside their videos."""
+    is_named = _RANGE_WORD.search(name) is not None
+    if not is_named and len({*videos}) == len(videos):
         return False
-    filled = [
-        (video, text)
-        for video, text in zip(videos, map(format_path, cells), strict=False)
+    rows = _parse_increasing_pairs(cells, videos)
+    distinct = {(videos[row], pairs) for row, pairs in rows.items()}
+    if len(distinct) > len({video for video, _ in distinct}):
+        return True
+    if not is_named or find_file is None:
+        return False
+    starts = [(row, pairs[0]) for row, pairs in rows.items() if pairs[0].start > _NEAR_ZERO_SECONDS]
+    return _are_inside_videos(starts, find_file)
+
+
+def _parse_increasing_pairs(
+    cells: Sequence[Any], videos: Sequence[tuple[str, ...]]
+) -> dict[int, tuple[TimeRange, ...]]:
+    """Return the pairs of each row, or nothing unless most cells hold increasing pairs."""
+    filled = {
+        row: text
+        for row, (video, text) in enumerate(zip(videos, map(format_path, cells), strict=False))
         if any(video) and text.lower() not in NO_TIME and len(text) <= _MAX_CELL_LENGTH
-    ]
-    rows = [(video, tuple(pairs)) for video, text in filled if (pairs := parse_pairs(text))]
-    ordered = [(video, pairs) for video, pairs in rows if all(p.start <= p.end for p in pairs)]
-    return (
+    }
+    rows = {row: tuple(pairs) for row, text in filled.items() if (pairs := parse_pairs(text))}
+    ordered = {row: pairs for row, pairs in rows.items() if all(p.start <= p.end for p in pairs)}
+    is_increasing = (
         2 * len(rows) > len(filled)  # some lists of labels have two items too
         and len(ordered) >= _MIN_FRACTION * len(rows)
-        and any(pair.start < pair.end for _, pairs in ordered for pair in pairs)
-        and len({*ordered}) > len({video for video, _ in ordered})
+        and any(pair.start < pair.end for pairs in ordered.values() for pair in pairs)
     )
+    return ordered if is_increasing else {}
 
 
 def _parse_starts(cells: Sequence[Any], unit: str) -> Iterator[tuple[int, TimeRange]]:
