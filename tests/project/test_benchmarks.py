@@ -479,12 +479,10 @@ def test_the_readme_gives_pan_speeds_that_match_the_stored_scores():
         [run["held-out speed"] for run in stored[name]]
         for name in ("branch, all three losses", "base, same time")
     ]
-    full, base = (f"{np.mean(runs):.0%}" for runs in speeds)
-    assert f"{full} of the correct speed with the full method, and {base} with the base" in section
-    assert "The difference is within the noise" in section
+    assert "no clear gain over the base model at equal training time" in section
     _, low, high = map(float, re.findall(r"[+-][\d.]+", format_difference(*speeds, ".3f")))
     assert low < 0 < high
-    assert re.findall(r"\d+%", section) == [after, before, full, base]
+    assert re.findall(r"\d+%", section) == [after, before]
 
 
 def test_summary_of_the_camera_pans_matches_the_stored_scores():
