@@ -1,4 +1,4 @@
-"""Tests for feature caching across denoising steps."""
+"""Tests for the step cache."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,7 +33,7 @@ def shared(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 
 @pytest.fixture
 def pipeline(shared: DemoPipeline, monkeypatch: pytest.MonkeyPatch) -> Iterator[DemoPipeline]:
-    """A pipeline with caching disabled that allows `forecast` with only four steps."""
+    """A pipeline without a step cache that allows `forecast` with only four steps."""
     monkeypatch.setattr(caching, "MIN_FORECAST_INTERVALS", 2)
     yield shared
     shared.disable_cache()
@@ -160,7 +160,7 @@ def test_caching_works_with_a_single_level_unet(pipeline: DemoPipeline) -> None:
 
 
 def test_output_attention_is_rejected_with_caching(pipeline: DemoPipeline) -> None:
-    with pytest.raises(ValueError, match="`output_attention` cannot be used with caching"):
+    with pytest.raises(ValueError, match="`output_attention` cannot be used with the step cache"):
         latents_of(cached(pipeline), output_attention=True)
 
 

@@ -408,7 +408,7 @@ def test_the_default_flow_works_with_a_read_only_cache(denied, caplog):
     with patch(denied, side_effect=PermissionError(13, "Permission denied")):
         flow = FlowStatisticsExtractor.from_lucas_kanade(feature_cache=Path("cache"))
         np.testing.assert_array_equal(flow.features(clip), expected)
-    assert caplog.text.count("feature cache") == 1
+    assert caplog.text.count("metric cache") == 1
 
 
 def test_each_flow_version_has_its_own_cache(monkeypatch):

@@ -397,9 +397,12 @@ def test_the_opening_page_has_a_last_seed_and_a_reload_shows_changed_settings(vi
     expect(visitor.field("Seed")).to_have_value(str(EXAMPLE_SEED))
     visitor.settings(Steps=3, Frames=8, Guidance=2)
     visitor.advanced_settings()
-    type_into(visitor, "Cache interval", "4")
+    type_into(visitor, "Step cache interval", "4")
     titles = visitor.page.locator("#form .label-wrap > span:first-child")
-    changed = ["Settings: Steps 3, Frames 8, Guidance 2", "Advanced settings: Cache interval 4"]
+    changed = [
+        "Settings: Steps 3, Frames 8, Guidance 2",
+        "Advanced settings: Step cache interval 4",
+    ]
     expect(titles).to_have_text(changed)
     visitor.page.reload()
     expect(titles).to_have_text(changed)

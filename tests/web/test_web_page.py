@@ -634,7 +634,7 @@ def test_presets_and_advanced_settings(visitor):
     expect(steps).to_have_attribute("placeholder", "Default: 4")
     expect(visitor.page.locator("#form")).to_contain_text("Default: dpm++")
     expect(interval).to_have_attribute("placeholder", "Default: 0.5-1")
-    page.get_by_label("Cache", exact=True).click()
+    page.get_by_label("Step cache", exact=True).click()
     page.get_by_role("option", name="forecast").click()
     visitor.request(PROMPT)
     expect_named(visitor.status.get_by_role("alert"), "forecast", "16 steps")

@@ -112,7 +112,7 @@ def test_an_invalid_field_blocks_only_the_tabs_that_use_it(limits, tab, name, no
 
 
 @pytest.mark.parametrize(
-    ("changes", "note"), [({"motion_strength": 0}, "no maps"), ({"cache": "deep"}, "no cache")]
+    ("changes", "note"), [({"motion_strength": 0}, "no maps"), ({"cache": "deep"}, "no step cache")]
 )
 def test_attention_tab_explains_its_limits(limits, changes, note):
     request = limits.read_form("attention", "a car", "", *limits.get_initial_values(**changes))
@@ -185,9 +185,9 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"seed": -2}, ["Seed", f"0 to {2**53 - 1}", "'-2'"]),
         ({"seed": "1; rm"}, ["Seed", "integer"]),
         ({"motion": "", "motion_strength": float("nan")}, ["Motion strength", "0 to 3"]),
-        ({"cache_interval": 0}, ["Cache interval", "1 to 8"]),
+        ({"cache_interval": 0}, ["Step cache interval", "1 to 8"]),
         ({"scheduler": "flow"}, ["Scheduler", "default, dpm++, ddim"]),
-        ({"cache": ["deep"]}, ["Cache", "none, deep, forecast"]),
+        ({"cache": ["deep"]}, ["Step cache", "none, deep, forecast"]),
         ({"guidance_interval": "x"}, ["Guidance interval must be a range", "0.3-1", "'x'"]),
         ({"guidance_interval": "1-0.3"}, ["Guidance interval", "lower"]),
         ({"guidance_interval": "0-nan"}, ["Guidance interval"]),

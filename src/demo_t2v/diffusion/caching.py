@@ -1,4 +1,4 @@
-"""Feature caching across denoising steps.
+"""The step cache, which reuses UNet features across denoising steps.
 
 DeepCache (arXiv 2312.00858) exploits the fact that deep UNet features change slowly between steps.
 The full model runs only on every n-th step. On the steps in between, only the first and last layers
@@ -31,7 +31,7 @@ to be accurate.
 
 @dataclass(frozen=True)
 class CacheConfig:
-    """Configuration for `DemoPipeline.enable_cache`.
+    """Configuration of the step cache, for `DemoPipeline.enable_cache`.
 
     Args:
         name: `"deep"` reuses cached features unchanged, and `"forecast"` extrapolates them
@@ -53,12 +53,12 @@ class CacheConfig:
             raise ValueError(f"`cache_interval` must be at least 1, but got {self.interval}.")
 
     def check(self, scheduler: Any, num_steps: int) -> None:
-        """Raise ValueError if the cache is incompatible with the scheduler or the step count."""
+        """Raise ValueError if the step cache does not support the scheduler or the step count."""
         if getattr(scheduler, "order", 1) > 1:
             raise ValueError(
-                f"Caching does not support {type(scheduler).__name__}, which calls the model "
-                "multiple times per step. Use a scheduler that calls the model once per step, such "
-                "as dpm++."
+                f"The step cache does not support {type(scheduler).__name__}, which calls the "
+                "model multiple times per step. Use a scheduler that calls the model once per "
+                "step, such as dpm++."
             )
         if num_steps < self.interval:
             raise ValueError(
@@ -67,9 +67,9 @@ class CacheConfig:
             )
         if self.name == "forecast" and num_steps < MIN_FORECAST_INTERVALS * self.interval:
             raise ValueError(
-                f"The forecast cache needs at least {MIN_FORECAST_INTERVALS * self.interval} steps "
-                f"with an interval of {self.interval}, but got {num_steps}. Use the deep cache or "
-                "a smaller interval."
+                "The step cache's `forecast` mode needs at least "
+                f"{MIN_FORECAST_INTERVALS * self.interval} steps with an interval of "
+                f"{self.interval}, but got {num_steps}. Use the `deep` mode or a smaller interval."
             )
 
 
@@ -142,16 +142,16 @@ class StepCache:
 
 
 class CachingMixin:
-    """Adds feature caching to a pipeline. Caching is disabled by default."""
+    """Adds the step cache to a pipeline. It is disabled by default."""
 
     scheduler: Any
     _cache_config: CacheConfig | None = None
 
     def enable_cache(self, config: CacheConfig | Any) -> None:
-        """Reuse UNet features across denoising steps, replacing any previous cache setting.
+        """Enable the step cache, which reuses UNet features across denoising steps.
 
         Args:
-            config: The cache mode and interval.
+            config: The mode and interval, which replace any previous ones.
 
         Raises:
             ValueError: If `config` is not a `CacheConfig`. The diffusers cache configs are not
@@ -165,21 +165,21 @@ class CachingMixin:
         self._cache_config = config
 
     def disable_cache(self) -> None:
-        """Disable caching, so that every step runs the full model."""
+        """Disable the step cache, so that every step runs the full model."""
         self._cache_config = None
 
     @property
     def is_cache_enabled(self) -> bool:
-        """True if feature caching is enabled."""
+        """True if the step cache is enabled."""
         return self._cache_config is not None
 
     def check_cache(self, num_steps: int) -> None:
-        """Raise ValueError if the cache is incompatible with the scheduler or the step count."""
+        """Raise ValueError if the step cache does not support the scheduler or the step count."""
         if self._cache_config is not None:
             self._cache_config.check(self.scheduler, num_steps)
 
     def start_cache(self, num_steps: int, output_attention: bool = False) -> StepCache | None:
-        """Create an empty cache for one pipeline call, or return None if caching is disabled.
+        """Create an empty step cache for one pipeline call, or return None if it is disabled.
 
         Raises:
             ValueError: If the cache is incompatible with the scheduler or the step count, or if
@@ -190,6 +190,7 @@ class CachingMixin:
         self.check_cache(num_steps)
         if output_attention:
             raise ValueError(
-                "`output_attention` cannot be used with caching. Call `disable_cache()` first."
+                "`output_attention` cannot be used with the step cache. Call `disable_cache()` "
+                "first."
             )
         return StepCache(self._cache_config)

@@ -33,7 +33,7 @@ class GuidedDenoiser:
     attention: list[Tensor] | None = None
     """If set, each call appends the prompts' motion attention map (B, F, h, w) to this list."""
     cache: StepCache | None = None
-    """Feature cache. The caller must call `next_step` before each denoising step."""
+    """The step cache. The caller must call `next_step` before each denoising step."""
     adjust_guider: Callable[[ContentMotionGuidance], ContentMotionGuidance] | None = None
     """If set, maps `guider` to the guidance of the current step."""
 

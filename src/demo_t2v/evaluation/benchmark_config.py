@@ -142,7 +142,7 @@ class FeatureExtractorConfig(StrictConfig):
     feature_cache: Annotated[
         OptionalPath,
         Option(
-            "Folder for cached features (benchmarks default to OUT/features).",
+            "Folder for the metric cache (benchmarks default to OUT/features).",
             metavar=PathMetavar("FOLDER"),
         ),
     ] = None

@@ -63,7 +63,7 @@ class DemoCalls:
         _compile([self.pipeline.unet])
 
     def configure_scheduler_and_cache(self, config: InferenceConfig) -> None:
-        """Apply the scheduler and cache options. If no scheduler is set, keep the current one."""
+        """Apply the scheduler and the step cache. If no scheduler is set, keep the current one."""
         pipeline = self.pipeline
         if config.scheduler is not None:
             try:
@@ -83,7 +83,7 @@ class DemoCalls:
             self.pipeline.disable_fused_kernels()
 
     def check_steps(self, config: ResolvedConfig) -> None:
-        """Raise ConfigError if the scheduler or cache does not support the number of steps."""
+        """Raise ConfigError if the scheduler or step cache does not support the step count."""
         steps = config.num_inference_steps
         try:
             self.pipeline.check_cache(steps)
@@ -133,7 +133,7 @@ class BackboneCalls:
         _compile(self.pipeline.transformers.values())
 
     def configure_scheduler_and_cache(self, config: InferenceConfig) -> None:
-        """Apply the scheduler option, if it is set. These models do not support caching."""
+        """Apply the scheduler option, if it is set. These models have no step cache."""
         if config.scheduler is not None:
             self.pipeline.scheduler = make_flow_scheduler(
                 config.scheduler, self.pipeline.scheduler, config.timestep_spacing

@@ -44,8 +44,8 @@ class LayerConfig:
         )
 
 
-class DeepFeatureCache(Protocol):
-    """A cache for the input of the UNet's last layer, reused across forward passes."""
+class StepCacheEntry(Protocol):
+    """One forward pass's part of the step cache, which holds the input of the UNet's last layer."""
 
     @property
     def complete(self) -> bool:
@@ -68,7 +68,7 @@ class ForwardContext:
     motion: Tensor | None  # (B, L, D), or (B, F, L, D) per frame
     motion_strength: float | Tensor  # scalar, or (B,) per sample
     eot_index: Tensor | None  # (B,), or (B, F) with per-frame motion embeddings
-    cache: DeepFeatureCache | None = None
+    cache: StepCacheEntry | None = None
     eot_attention: list[Tensor] = field(default_factory=list)  # (B, H, W, F) per layer
 
     def count_copies(self, x: Tensor) -> int:

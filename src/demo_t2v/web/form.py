@@ -305,7 +305,7 @@ def _describe_ignored_values(
     if tab == "attention" and values["motion_strength"] == 0:
         yield "A motion strength of 0 disables the motion branch, so there are no maps to show."
     elif tab == "attention" and values["cache"]:
-        yield "The explain command uses no cache. To get the same maps, set Cache to none."
+        yield "The explain command uses no step cache. For the same maps, set Step cache to none."
 
 
 def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:

@@ -39,7 +39,7 @@ class GenerationSession:
     """Serves generation requests one at a time.
 
     Args:
-        model: The default model. Each request sets its own scheduler and cache.
+        model: The default model. Each request sets its own scheduler and step cache.
         folder: An existing folder in which each result gets a subfolder.
         decorate: Wraps the generation function, as ZeroGPU's `spaces.GPU` does. If a wrapper is
             given, errors are raised as `gr.Error`.

@@ -1,4 +1,4 @@
-"""Base classes for the feature extractors used by metrics, including feature caching."""
+"""Base classes for the feature extractors used by metrics, and the metric cache."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class VideoFeatureExtractor(ABC):
     """If True, an inaccessible cache causes a warning instead of an error."""
 
     def __init__(self, feature_cache: Path | None = None, max_frames: int | None = None) -> None:
-        """Set up feature caching.
+        """Set up the metric cache, which stores the features of each video.
 
         Args:
             feature_cache: Folder for cached features. If None, nothing is cached on disk.
@@ -155,13 +155,13 @@ class VideoFeatureExtractor(ABC):
         except (OSError, UserError) as error:
             if self._cache_is_optional:
                 warn_once(
-                    f"Cannot write to the feature cache {self._cache.parent}, so a rerun will "
+                    f"Cannot write to the metric cache {self._cache.parent}, so a rerun will "
                     f"compute the {self.name} scores again."
                 )
             elif isinstance(error, OSError):
                 reason = describe_os_error(error, file)
                 raise EvaluationError(
-                    f"Cannot access the feature cache file {file}: {reason}."
+                    f"Cannot access the metric cache file {file}: {reason}."
                 ) from None
             else:
                 raise
