@@ -5,18 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import wraps
-from threading import RLock
-from typing import Any, Final
-from weakref import WeakKeyDictionary
+from typing import Any
 
 from diffusers.hooks import HookRegistry
-from diffusers.utils.torch_utils import unwrap_module
 from torch import nn
 
+from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.loaders.lora.effects import scale_loras
-
-_LOCKS: Final[WeakKeyDictionary[Any, RLock]] = WeakKeyDictionary()
-"""One lock per model. As an attribute, a lock would break `pickle` and `deepcopy`."""
 
 
 def run_exclusively(call: Callable[..., Any]) -> Callable[..., Any]:
@@ -25,8 +20,7 @@ def run_exclusively(call: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(call)
     def exclusive_call(self: Any, *args: Any, **options: Any) -> Any:
         with ExitStack() as stack:
-            for lock in _list_locks(self):
-                stack.enter_context(lock)
+            stack.enter_context(lock_pipeline(self, self.transformers.values()))
             # diffusers would not scale a fused LoRA, and resets the weights after a scale of 0.
             attention = dict(options.get("attention_kwargs") or {})
             if (scale := attention.pop("scale", None)) is not None:
@@ -43,9 +37,3 @@ def run_exclusively(call: Callable[..., Any]) -> Callable[..., Any]:
                 raise
 
     return exclusive_call
-
-
-def _list_locks(pipeline: Any) -> list[RLock]:
-    """List the locks in a fixed order. The pipeline's own covers a transformer assigned later."""
-    uncompiled = map(unwrap_module, pipeline.transformers.values())
-    return [_LOCKS.setdefault(owner, RLock()) for owner in (*sorted(uncompiled, key=id), pipeline)]
