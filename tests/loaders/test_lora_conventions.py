@@ -3,6 +3,7 @@
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -66,6 +67,27 @@ def test_scale_applies_to_all_components_for_one_call(base: Tensor, expected: Te
     assert torch.equal(denoise(pipeline, cross_attention_kwargs={"scale": 2}), expected)
     unscaled, _ = pipeline.encode_prompt("a car", lora_scale=0)
     assert torch.equal(unscaled.motion, make_sensitive_pipeline().encode_prompt("a car")[0].motion)
+
+
+@pytest.mark.parametrize("motion_prompt", ["rises", "0: rises; 1: falls"])
+def test_call_scales_a_text_encoder_lora_once(motion_prompt: str) -> None:
+    pipeline = adapt(make_sensitive_pipeline())
+    pipeline.unet.delete_adapters("default")
+    full = denoise(pipeline, motion_prompt=motion_prompt)
+    scaled = denoise(pipeline, motion_prompt=motion_prompt, cross_attention_kwargs={"scale": 0.5})
+    assert differ(scaled, full)
+    assert torch.equal(denoise(pipeline, motion_prompt=motion_prompt), full)
+    pipeline.set_adapters("default", 0.5)
+    assert torch.equal(denoise(pipeline, motion_prompt=motion_prompt), scaled)
+
+
+@pytest.mark.parametrize(("scale", "warns"), [(0, True), (0.5, False)])
+def test_vocabulary_applies_again_at_a_scale_of_zero(scale: float, warns: bool) -> None:
+    pipeline = make_adapted()
+    pipeline.unet.delete_adapters("default")
+    pipeline.vocabulary = Mock()
+    denoise(pipeline, cross_attention_kwargs={"scale": scale})
+    assert pipeline.vocabulary.warn.called == warns
 
 
 def test_class_saves_layers_as_in_training_scripts(tmp_path: Path, expected: Tensor) -> None:

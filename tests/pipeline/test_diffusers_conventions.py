@@ -206,21 +206,3 @@ def test_custom_guider_needs_no_scales(pipeline) -> None:
     assert torch.equal(denoise(pipeline, **options), expected)
     with pytest.raises(ValueError, match="with_scales"):
         denoise(pipeline, guidance_scale=2, callback_on_step_end=increase_guidance, **options)
-
-
-def test_override_of_check_inputs_receives_the_arguments_that_it_accepts(pipeline) -> None:
-    seen = []
-
-    class Open(DemoPipeline):
-        def check_inputs(self, /, **inputs: Any) -> int:
-            seen.append((inputs["guidance_scale"], inputs["fps"]))
-            return super().check_inputs(**inputs)
-
-    class Closed(DemoPipeline):
-        def check_inputs(self, guidance_scale: float, fps: float) -> int:
-            seen.append((guidance_scale, fps))
-            return 1
-
-    for kind in (Open, Closed):
-        denoise(kind(**pipeline.components), guidance_scale=5)
-    assert seen == [(5, 8), (5, 8)]

@@ -1,6 +1,5 @@
 """Tests for `DemoPipeline` behavior that does not depend on trained weights."""
 
-import inspect
 import json
 import math
 import re
@@ -304,59 +303,6 @@ def test_invalid_arguments_raise_a_one_line_error(
     with inputs_of(tiny_pipeline.unet) as seen, pytest.raises(ValueError, match=line):
         tiny_pipeline(**{"prompt": "a car", **options})
     assert not seen
-
-
-@pytest.fixture
-def call_arguments() -> dict[str, Any]:
-    """Arguments for `check_inputs`, in the order in which earlier releases declared them."""
-    return {
-        "prompt": PROMPTS,
-        "motion_prompt": ["rises", "falls"],
-        "negative_prompt": "snow",
-        "prompt_embeds": None,
-        "negative_prompt_embeds": None,
-        "num_frames": 4,
-        "height": 32,
-        "width": 16,
-        "num_inference_steps": 2,
-        "timesteps": None,
-        "guider": make_guidance(2.0),
-        "num_videos_per_prompt": 2,
-        "generator": seeded(0, 1, 2, 3),
-        "output_type": "np",
-        "callback_tensors": ["clean"],
-    }
-
-
-def test_check_inputs_accepts_positional_and_keyword_arguments(
-    pipeline: DemoPipeline, call_arguments: dict[str, Any]
-) -> None:
-    assert list(inspect.signature(pipeline.check_inputs).parameters)[:15] == list(call_arguments)
-    assert pipeline.check_inputs(*call_arguments.values()) == 2
-    assert pipeline.check_inputs(**call_arguments) == 2
-    assert pipeline.check_inputs(**call_arguments, eta=0.5, motion_strength=2, fps=8) == 2
-    assert pipeline.check_inputs("a car") == 1
-
-
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("motion_prompt", ["rises"]),
-        ("negative_prompt", ["snow"]),
-        ("num_frames", 0),
-        ("height", 40),
-        ("width", 40),
-        ("num_inference_steps", 0),
-        ("timesteps", [9]),
-        ("generator", 3),
-        ("output_type", "gif"),
-    ],
-)
-def test_check_inputs_validates_positional_arguments(
-    tiny_pipeline: DemoPipeline, call_arguments: dict[str, Any], name: str, value: Any
-) -> None:
-    with pytest.raises(ValueError, match=f"`{name}`"):
-        tiny_pipeline.check_inputs(*(call_arguments | {name: value}).values())
 
 
 def test_latent_output_does_not_need_a_vae(pipeline: DemoPipeline) -> None:

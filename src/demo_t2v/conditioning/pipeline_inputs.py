@@ -99,13 +99,6 @@ def suggest_arguments(method: Callable[P, R]) -> Callable[P, R]:
     return checked
 
 
-def select_arguments(function: Callable[..., Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments in `options` that `function` accepts."""
-    parameters = inspect.signature(function).parameters
-    accepts_all = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    return {name: value for name, value in options.items() if accepts_all or name in parameters}
-
-
 def read_lora_scale(cross_attention_kwargs: Mapping[str, Any] | None) -> float:
     """Return the LoRA scale in `cross_attention_kwargs`. Raises ValueError for any other key."""
     others = dict(cross_attention_kwargs or {})
