@@ -30,7 +30,6 @@ from helpers.pipelines import changed
 NEEDS = {"LMSDiscreteScheduler": "scipy", "DPMSolverSDEScheduler": "torchsde"}
 COMPATIBLE = [name for name in DDIMScheduler._compatibles if name != "EDMEulerScheduler"]
 OTHERS = ["DDIMParallelScheduler", "DDPMParallelScheduler", "LCMScheduler", "TCDScheduler"]
-CPU = torch.device("cpu")
 MEAN = 2.0
 FLOW = {"use_flow_sigmas": True, "prediction_type": "flow_prediction"}
 PROCESS = r"is incompatible with this model.*pipe\.scheduler\.compatibles"
@@ -53,7 +52,7 @@ def sample(scheduler: Any, steps: int, spread: float, consistent: bool = False) 
     If `consistent` is set, the denoiser predicts the endpoint of the ODE trajectory, like a
     consistency model, instead of the posterior mean.
     """
-    set_timesteps(scheduler, steps, None, CPU)
+    set_timesteps(scheduler, steps)
     rng = torch.Generator().manual_seed(1)
     latents = torch.randn(1, 4, 4, 32, 32, generator=rng) * scheduler.init_noise_sigma
     accepted = inspect.signature(scheduler.step).parameters
@@ -217,7 +216,7 @@ def test_assigned_scheduler_must_match_the_training_noise_process(
 def test_ddim_ends_at_clean_latents(steps: int) -> None:
     """diffusers' step goes `1000 // steps` down, whatever the next timestep is."""
     scheduler = DDIMScheduler(timestep_spacing="trailing")
-    set_timesteps(scheduler, steps, None, CPU)
+    set_timesteps(scheduler, steps)
     timesteps = [*scheduler.timesteps.tolist(), -1]
     assert len(timesteps) == steps + 1
     assert {before - after for before, after in pairwise(timesteps)} == {1000 // steps}
@@ -236,12 +235,12 @@ def test_ddim_ends_at_clean_latents(steps: int) -> None:
 )
 def test_invalid_timesteps_are_rejected(kind: Any, steps: int, timesteps: Any, line: str) -> None:
     with pytest.raises(ValueError, match=line):
-        set_timesteps(kind(timestep_spacing="trailing"), steps, timesteps, CPU)
+        set_timesteps(kind(timestep_spacing="trailing"), steps, timesteps)
 
 
 def test_custom_timesteps_can_span_the_full_range() -> None:
     scheduler = EulerDiscreteScheduler()
-    set_timesteps(scheduler, 2, [999, 0], CPU)
+    set_timesteps(scheduler, 2, [999, 0])
     assert scheduler.timesteps.tolist() == [999, 0]
 
 
@@ -268,7 +267,7 @@ def test_many_leading_steps_warn_if_they_skip_the_noisiest_timesteps(
 ) -> None:
     config = make_modelscope_scheduler().config
     scheduler = type(make_scheduler(name, config)).from_config(config, timestep_spacing="leading")
-    set_timesteps(scheduler, steps, None, CPU)
+    set_timesteps(scheduler, steps)
     assert scheduler.timesteps[0] == first
     assert (f"starts at timestep {first} of 1,000" in caplog.text) == warns
 
@@ -276,12 +275,12 @@ def test_many_leading_steps_warn_if_they_skip_the_noisiest_timesteps(
 def test_default_scheduler_and_usual_steps_are_silent(caplog: pytest.LogCaptureFixture) -> None:
     official = make_modelscope_scheduler()
     for steps in (*range(1, 200), 400, 500, 1000):
-        set_timesteps(official, steps, None, CPU)
+        set_timesteps(official, steps)
     built_in = [DDIMScheduler.load_config(folder / "scheduler") for folder in BUILT_IN.values()]
     for config in (official.config, *built_in):
         for name in get_args(SchedulerName):
             for steps in (4, 20, 25, 50):
-                set_timesteps(make_scheduler(name, config), steps, None, CPU)
+                set_timesteps(make_scheduler(name, config), steps)
     assert not caplog.messages
 
 
@@ -289,7 +288,7 @@ def test_default_scheduler_and_usual_steps_are_silent(caplog: pytest.LogCaptureF
 @pytest.mark.parametrize("steps", [4, 61, 250, 500, 1000])
 def test_a_chosen_scheduler_starts_the_official_model_at_pure_noise(name: str, steps: int) -> None:
     scheduler = make_scheduler(name, make_modelscope_scheduler().config)
-    set_timesteps(scheduler, steps, None, torch.device("cpu"))
+    set_timesteps(scheduler, steps)
     assert scheduler.timesteps[0] >= 975
     latents = torch.ones(1, 4, 2, 2, 2)
     for timestep in scheduler.timesteps:

@@ -61,7 +61,7 @@ def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> 
         1,
     ]
     uneven = make_distilled_scheduler(NOISE, 0.8, 3)
-    set_timesteps(uneven, 3, None, torch.device("cpu"))
+    set_timesteps(uneven, 3)
     assert uneven.timesteps.tolist() == [797, 531, 265]
     uneven.set_timesteps(3)  # as in training
     assert uneven.timesteps.tolist() == [797, 531, 265]

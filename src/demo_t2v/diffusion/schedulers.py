@@ -277,10 +277,10 @@ def _warn_about_skipped_noise(scheduler: Any, steps: int) -> None:
         )
 
 
-def set_timesteps(
-    scheduler: Any, steps: int, timesteps: Sequence[int] | None, device: torch.device
-) -> None:
+def set_timesteps(scheduler: Any, steps: int, timesteps: Sequence[int] | None = None) -> None:
     """Configure the scheduler for `steps` steps, or for custom `timesteps` if given.
+
+    The schedule stays on the CPU, so that looking up a timestep does not wait for the GPU.
 
     Raises:
         ValueError: If the scheduler does not support custom timesteps, if `timesteps` is not
@@ -289,6 +289,7 @@ def set_timesteps(
     """
     name = type(scheduler).__name__
     count = scheduler.config.num_train_timesteps
+    device = torch.device("cpu")
     if timesteps is None:
         scheduler.set_timesteps(steps, device=device)
         if type(scheduler) is DDIMScheduler and scheduler.config.timestep_spacing == "trailing":

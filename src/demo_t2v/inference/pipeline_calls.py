@@ -87,7 +87,7 @@ class DemoCalls:
         steps = config.num_inference_steps
         try:
             self.pipeline.check_cache(steps)
-            set_timesteps(self.pipeline.scheduler, steps, None, torch.device("cpu"))
+            set_timesteps(self.pipeline.scheduler, steps)
         except ValueError as error:
             raise ConfigError(" ".join(str(error).split())) from None
 

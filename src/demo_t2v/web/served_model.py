@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-import torch
-
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.caching import CacheConfig
@@ -69,7 +67,7 @@ class ServedModel:
             scheduler = self.scheduler
             if config.scheduler is not None:
                 scheduler = make_scheduler(config.scheduler, scheduler.config)
-                set_timesteps(scheduler, config.num_inference_steps, None, torch.device("cpu"))
+                set_timesteps(scheduler, config.num_inference_steps)
             if config.cache is not None:
                 cache = CacheConfig(config.cache, config.cache_interval)
                 cache.check(scheduler, config.num_inference_steps)
