@@ -11,7 +11,7 @@ from torch import Tensor
 
 from demo_t2v.diffusion.guidance import ContentMotionGuidance
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
-from demo_t2v.diffusion.windows import average_windows, get_default_stride, split_windows
+from demo_t2v.diffusion.windows import average_windows
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
 from demo_t2v.inference.runner import Runner, StepState
@@ -23,7 +23,7 @@ class AttentionRecorder:
     """A step callback that records the motion attention of `job` in extra forward passes.
 
     The pipeline's `output_attention` needs no extra pass, but changes the video slightly through
-    rounding and is incompatible with feature caching.
+    rounding and is incompatible with the step cache.
     """
 
     runner: Runner
@@ -45,21 +45,19 @@ class AttentionRecorder:
     def _compute_map(self, step: StepState) -> NDArray[np.float32]:
         """Compute the attention of the next step, in the same windows as the pipeline."""
         pipeline = self.runner.pipeline
-        config = self.runner.config
         assert is_demo_pipeline(pipeline)
-        length = config.window_frames or pipeline.unet.config.sample_frames
-        default_stride = get_default_stride(length, pipeline.config.get("window_stride"))
-        latents = pipeline.append_padding(step.latents)
-        windows = split_windows(latents.shape[2], length, config.window_stride or default_stride)
+        call = pipeline.call_state
+        assert call is not None
+        latents = call.append_padding(step.latents)
 
         timesteps = pipeline.scheduler.timesteps
         timestep = timesteps[min(step.number, len(timesteps) - 1)]
         noisy = pipeline.scheduler.scale_model_input(latents, timestep)
         self._window_maps.clear()
-        for window in windows:
+        for window in call.windows:
             self._denoiser.select_frames(window)(noisy[:, :, window], timestep)
-        merged = average_windows(self._window_maps, windows, dim=1)
-        attention: NDArray[np.float32] = merged[0, : config.num_frames].numpy()
+        merged = average_windows(self._window_maps, call.windows, dim=1)
+        attention: NDArray[np.float32] = merged[0, : call.num_frames].numpy()
         return attention
 
 

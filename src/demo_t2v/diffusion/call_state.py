@@ -1,0 +1,89 @@
+"""The state of one call of `DemoPipeline`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from demo_t2v.diffusion.guidance import Denoiser
+from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
+from demo_t2v.diffusion.noise import NoiseProcess
+from demo_t2v.diffusion.sampling import denoising_loop
+from demo_t2v.diffusion.windows import fuse_windows
+
+
+@dataclass
+class CallState:
+    """The denoising loop of one call. While it runs, it is the pipeline's `call_state`."""
+
+    pipeline: Any
+    denoiser: GuidedDenoiser
+    windows: Sequence[slice]
+    num_frames: int
+    """The length of the video, which may end before the last window does."""
+    callback: Callable[..., dict[str, Any]] | None
+    callback_tensors: Sequence[str]
+    padding: Tensor | None = None
+    """The latents (B, C, P, h, w) that fill the last window. Callbacks do not receive them."""
+    is_in_callback: bool = False
+
+    def denoise(self, latents: Tensor, **step_kwargs: Any) -> Tensor:
+        """Denoise padded latents, and return the latents (B, C, F, h, w) of the video."""
+        denoise: Denoiser = self.denoiser
+        if len(self.windows) > 1:
+            denoise = fuse_windows(self.denoiser.select_frames, self.windows)
+        scheduler, timesteps = self.pipeline.scheduler, self._iterate_timesteps()
+        outer, self.pipeline.call_state = self.pipeline.call_state, self
+        try:
+            with self.denoiser.sampling(latents.device):
+                latents = denoising_loop(
+                    denoise, latents, scheduler, timesteps, self._run_callback, **step_kwargs
+                )
+        finally:
+            self.pipeline.call_state = outer
+        return latents[:, :, : self.num_frames]
+
+    def append_padding(self, latents: Tensor) -> Tensor:
+        """Extend the latents of a step callback by the frames that fill the last window."""
+        if self.padding is None:
+            return latents
+        return torch.cat([latents, self.padding], dim=2)
+
+    def _iterate_timesteps(self) -> Iterator[Tensor]:
+        """Yield the timesteps and update the progress bar, stopping if a callback interrupts."""
+        pipeline = self.pipeline
+        pipeline._interrupt = False
+        with pipeline.progress_bar(total=len(pipeline.scheduler.timesteps)) as progress_bar:
+            for timestep in pipeline.scheduler.timesteps:
+                if pipeline.interrupt:
+                    break
+                if self.denoiser.cache is not None:
+                    self.denoiser.cache.next_step()
+                yield timestep
+                progress_bar.update()
+
+    def _run_callback(
+        self, step: int, timestep: Tensor, noisy: Tensor, prediction: Tensor, latents: Tensor
+    ) -> Tensor:
+        """Run the step-end callback and return the latents, which the callback may replace."""
+        if self.callback is None:
+            return latents
+        if latents.shape[2] > self.num_frames:
+            self.padding = latents[:, :, self.num_frames :]
+        latents = latents[:, :, : self.num_frames]
+        tensors = dict.fromkeys(self.callback_tensors, latents)
+        if "clean" in tensors:
+            times = noisy.new_full((len(noisy),), int(timestep), dtype=torch.long)
+            process = NoiseProcess(self.pipeline.scheduler)
+            clean, _ = process.recover_latents_and_noise(prediction, noisy, times)
+            tensors["clean"] = clean[:, :, : self.num_frames]
+        self.is_in_callback = True
+        try:
+            updated = self.callback(self.pipeline, step, timestep, tensors)
+        finally:
+            self.is_in_callback = False
+        return self.append_padding(updated.pop("latents", latents))
