@@ -1,28 +1,52 @@
-"""Make threads take turns with the objects that a pipeline call modifies."""
+"""Make threads take turns with the objects that a pipeline call modifies.
+
+The locks are kept here because, as attributes, they would break `pickle` and `deepcopy`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from threading import RLock
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from threading import Condition, get_ident
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
 from diffusers.utils.torch_utils import unwrap_module
 
-_LOCKS: Final[WeakKeyDictionary[Any, RLock]] = WeakKeyDictionary()
-"""One lock per model. As an attribute, a lock would break `pickle` and `deepcopy`."""
+
+@dataclass(frozen=True, eq=False)
+class _Claim:
+    """The objects that one call uses. Only their IDs are kept, so a callback can free a model."""
+
+    thread: int
+    ids: set[int]
+
+    def conflicts_with(self, other: _Claim) -> bool:
+        return self.thread != other.thread and not self.ids.isdisjoint(other.ids)
+
+
+_claims: Final[set[_Claim]] = set()
+_claims_changed: Final = Condition()
 
 
 def lock_pipeline(pipeline: Any, components: Iterable[Any]) -> AbstractContextManager[None]:
-    """Lock a pipeline and the given components, which other pipelines may share."""
-    owners = (*sorted(map(unwrap_module, components), key=id), pipeline)
-    return _hold([_LOCKS.setdefault(owner, RLock()) for owner in owners])
+    """Lock a pipeline and the given components, which other pipelines may share.
+
+    The lock is reentrant. A thread takes all objects at once and holds none of them while it waits,
+    so a running call's callback can call a pipeline for which another thread is waiting.
+    """
+    shared = [unwrap_module(component) for component in components if component is not None]
+    return _hold(_Claim(get_ident(), {id(pipeline), *map(id, shared)}))
 
 
 @contextmanager
-def _hold(locks: list[RLock]) -> Iterator[None]:
-    with ExitStack() as stack:
-        for lock in locks:
-            stack.enter_context(lock)
+def _hold(claim: _Claim) -> Iterator[None]:
+    try:
+        with _claims_changed:
+            _claims_changed.wait_for(lambda: not any(map(claim.conflicts_with, _claims)))
+            _claims.add(claim)
         yield
+    finally:
+        with _claims_changed:
+            _claims.discard(claim)
+            _claims_changed.notify_all()
