@@ -1,19 +1,24 @@
-"""The state of one call of `DemoPipeline`."""
+"""The state of one call of `DemoPipeline`, and the decorator that keeps calls apart."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor
 
+from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.diffusion.guidance import Denoiser
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.sampling import denoising_loop
 from demo_t2v.diffusion.windows import fuse_windows
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 @dataclass
@@ -87,3 +92,26 @@ class CallState:
         finally:
             self.is_in_callback = False
         return self.append_padding(updated.pop("latents", latents))
+
+
+def isolate_calls(method: Callable[P, R]) -> Callable[P, R]:
+    """Make the calls of pipelines that share a scheduler, UNet or text encoder take turns.
+
+    A call advances the scheduler and scales the LoRAs of the models, but does not change the VAE.
+    """
+
+    @wraps(method)
+    def isolated(*args: P.args, **options: P.kwargs) -> R:
+        pipeline: Any = args[0]
+        models = [pipeline.unet, pipeline.content_encoder, pipeline.motion_encoder]
+        with lock_pipeline(pipeline, [pipeline.scheduler, *models]):
+            if pipeline.call_state is None:
+                return method(*args, **options)
+            # A callback has called its own pipeline, whose outer call still needs these values.
+            outer = pipeline._guidance_scale, pipeline._interrupt
+            try:
+                return method(*args, **options)
+            finally:
+                pipeline._guidance_scale, pipeline._interrupt = outer
+
+    return isolated

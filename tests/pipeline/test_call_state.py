@@ -1,0 +1,145 @@
+"""Calls of `DemoPipeline` from several threads and from step callbacks."""
+
+import copy
+import gc
+import weakref
+from concurrent.futures import Future, wait
+from threading import Thread
+
+import pytest
+import torch
+
+from demo_t2v import DemoPipeline
+from helpers.loras import denoise, make_pipeline
+from helpers.pipelines import changed
+from helpers.program import TIMEOUT
+
+PADDED = {"num_frames": 3, "window_frames": 2, "window_stride": 2, "num_inference_steps": 2}
+"""Two windows that do not overlap, so a fourth frame is denoised and dropped."""
+
+
+def start(function, *args, **options) -> Future:
+    """Run a function in a daemon thread, so that a deadlock fails the test instead of hanging."""
+
+    def run():
+        try:
+            future.set_result(function(*args, **options))
+        except Exception as error:
+            future.set_exception(error)
+
+    future = Future()
+    Thread(target=run, daemon=True).start()
+    return future
+
+
+def after_first_step(action):
+    """Return the arguments for a call that runs `action(pipeline)` after its first step."""
+
+    def callback(pipeline, step, _timestep, tensors):
+        if step == 0:
+            action(pipeline)
+        return tensors
+
+    return {"callback_on_step_end": callback}
+
+
+def share(pipeline, name):
+    """Build a pipeline that has only one component in common with `pipeline`."""
+    return changed(make_pipeline(), **{name: getattr(pipeline, name)})
+
+
+@pytest.mark.parametrize(
+    "derive",
+    [
+        lambda pipeline: pipeline,
+        DemoPipeline.from_pipe,
+        lambda pipeline: share(pipeline, "unet"),
+        lambda pipeline: share(pipeline, "scheduler"),
+        lambda pipeline: share(pipeline, "motion_encoder"),
+    ],
+    ids=["same", "from_pipe", "unet", "scheduler", "motion_encoder"],
+)
+def test_calls_that_share_a_component_take_turns(derive):
+    def start_second(_):
+        started.append(start(denoise, second, **options, **after_first_step(order.append)))
+        wait(started, timeout=0.3)  # lets the second call overtake if nothing stops it
+        order.append("first")
+
+    first, started, order = make_pipeline(), [], []
+    second, options = derive(first), {"guidance_scale": 2}
+    expected = denoise(first, **PADDED), denoise(second, **options)
+    found = denoise(first, **PADDED, **after_first_step(start_second)), started[0].result(TIMEOUT)
+    assert order == ["first", second]
+    assert all(map(torch.equal, found, expected))
+
+
+def test_decoding_and_other_models_do_not_wait_for_a_call():
+    def run_others(_):
+        results.append(start(pipeline.decode_latents, latents).result(TIMEOUT))
+        results.append(start(denoise, share(pipeline, "vae")).result(TIMEOUT))
+
+    pipeline, results = make_pipeline(), []
+    latents = denoise(pipeline, **after_first_step(lambda _: None))
+    denoise(pipeline, **after_first_step(run_others))
+    assert torch.equal(results[0], pipeline.decode_latents(latents))
+    assert torch.equal(results[1], latents)
+
+
+def test_callback_can_call_a_pipeline_for_which_another_thread_waits():
+    """The waiting thread must not hold the scheduler while it waits for the UNet."""
+
+    def preview(_):
+        waiting.append(start(denoise, second))
+        wait(waiting, timeout=0.3)
+        results.append(denoise(second))
+
+    first, waiting, results = make_pipeline(), [], []
+    second = share(first, "unet")
+    start(denoise, first, **after_first_step(preview)).result(TIMEOUT)
+    assert torch.equal(waiting[0].result(TIMEOUT), results[0])
+
+
+def test_call_from_a_callback_keeps_the_padding_and_guidance_of_the_outer_call():
+    def interrupt(pipe):
+        pipe._interrupt = True
+
+    def call_again(pipe):
+        denoise(pipe, num_inference_steps=2, guidance_scale=1, **after_first_step(interrupt))
+        pipe.guidance_scale += 1
+
+    def increase_guidance(pipe):
+        pipe.guidance_scale += 1
+
+    pipeline = make_pipeline()
+    default = pipeline.config.guidance_scale
+    expected = denoise(pipeline, **PADDED, **after_first_step(increase_guidance))
+    found = start(denoise, pipeline, **PADDED, **after_first_step(call_again)).result(TIMEOUT)
+    assert torch.equal(found, expected)
+    assert pipeline.config.guidance_scale == default
+
+
+def test_copy_made_in_a_callback_is_not_part_of_the_call():
+    pipeline, copies = make_pipeline(), []
+    denoise(pipeline, **PADDED, **after_first_step(lambda pipe: copies.append(copy.deepcopy(pipe))))
+    copies[0].guidance_scale = 2
+    assert torch.equal(denoise(copies[0]), denoise(pipeline, guidance_scale=2))
+
+
+@pytest.mark.parametrize("error", [None, RuntimeError, KeyboardInterrupt])
+def test_call_leaves_no_state_behind(error):
+    def watch(pipe):
+        denoisers.append(weakref.ref(pipe.call_state.denoiser))
+        if error:
+            raise error
+
+    pipeline, denoisers = make_pipeline(), []
+    if error:
+        with pytest.raises(error):
+            denoise(pipeline, **PADDED, **after_first_step(watch))
+        gc.collect()
+    else:
+        denoise(pipeline, **PADDED, **after_first_step(watch))
+    assert denoisers[0]() is None
+    pipeline.guidance_scale = 2
+    expected = denoise(make_pipeline(), guidance_scale=2)
+    assert torch.equal(start(denoise, pipeline).result(TIMEOUT), expected)
