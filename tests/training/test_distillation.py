@@ -37,7 +37,6 @@ from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
 from demo_t2v.weights.resolve import ModelError, load_pipeline, resolve
-from helpers import in_process
 from helpers.pipelines import differ, latents_of
 from helpers.program import ENVIRONMENT, ROOT, TIMEOUT
 from helpers.stages import DENOISER, load, prepared_task
@@ -309,14 +308,3 @@ def test_incomplete_distilled_folder_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "model_index.json").write_text(json.dumps(index))
     with pytest.raises(ModelError, match="scheduler cannot be read"):
         DemoPipeline.from_pretrained(tmp_path)
-
-
-def test_toys_fast_needs_no_lora(tmp_path: Path) -> None:
-    fast = DemoPipeline.from_pretrained("toys-fast")
-    assert (fast.config.num_inference_steps, fast.config.guidance_scale) == (4, 1.0)
-    assert fast.vocabulary is not None
-    args = ["generate", "a dog runs", "--model", "toys-fast", "--frames", "1", "--out", "fast"]
-    done = in_process.run(tmp_path, *args)
-    assert done.returncode == 0, done.stderr
-    (entry,) = read_manifest(tmp_path / "fast").values()
-    assert entry["model"] == "toys-fast"

@@ -165,7 +165,7 @@ def record_sources(base: str, recorded=None) -> dict[str, SourceModel]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["tiny", "toys-fast", "sprites-fast"])
+@pytest.mark.parametrize("name", ["tiny", "toys", "sprites-fast"])
 def test_new_folder_does_not_replace_a_built_in_base(final, tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     recorded = record_sources(name)

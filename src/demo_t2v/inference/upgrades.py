@@ -43,6 +43,7 @@ from demo_t2v.loaders.built_in import (
     FORMER_DEFAULT_MODEL,
 )
 from demo_t2v.loaders.readers import read_json_object
+from demo_t2v.loaders.upgrades import upgrade_model_name
 from demo_t2v.weights.checkpoint_defaults import is_distillation_lora
 from demo_t2v.weights.expert_names import find_named_expert
 
@@ -67,6 +68,8 @@ def upgrade_record(record: dict[str, Any]) -> VideoRecord:
         }
     if "settings" in record:
         record["settings"] = _canonicalize_settings(json.dumps(record["settings"]))
+    if "model" in record:
+        record["model"] = upgrade_model_name(record["model"], record.get("model_hash"))
     former = []
     if record.get("model_hash") == FORMER_DEFAULT_FINGERPRINT:
         if record.get("model") != FORMER_DEFAULT_MODEL:

@@ -14,7 +14,6 @@ BUILT_IN: Final[Mapping[str, Path]] = {
     "tiny-0.7": ASSETS_FOLDER / "tiny" / "model",  # the name of `tiny` in stored files
     "tiny-0.6": ASSETS_FOLDER / "tiny" / "0.6",  # for 0.6's LoRAs, motion tokens and checkpoints
     "toys": ASSETS_FOLDER / "toys" / "model",
-    "toys-fast": ASSETS_FOLDER / "toys" / "model",  # `toys` needs no distillation for 4 steps
     "sprites": ASSETS_FOLDER / "sprites" / "model",
     "sprites-fast": ASSETS_FOLDER / "sprites" / "fast",  # 4-step distilled model
     "sprites-base": ASSETS_FOLDER / "sprites" / "base",  # baseline without a motion branch
@@ -50,6 +49,9 @@ _LOCAL_MODEL_FILES: Final = (
 
 def get_built_in_folder(name: str) -> Path | None:
     """Return the folder of the built-in model `name`, unless a local model has that name."""
-    if name not in BUILT_IN or any(any(Path(name).glob(files)) for files in _LOCAL_MODEL_FILES):
-        return None
-    return BUILT_IN[name]
+    return BUILT_IN[name] if name in BUILT_IN and not is_local_model(name) else None
+
+
+def is_local_model(name: str) -> bool:
+    """Return True if `name` is a folder with a model, a component or a training run."""
+    return any(any(Path(name).glob(files)) for files in _LOCAL_MODEL_FILES)

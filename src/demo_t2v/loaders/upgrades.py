@@ -1,7 +1,8 @@
 """Upgrade the base model records of earlier releases in memory.
 
 Before 0.6, LoRAs and motion tokens recorded no base model. A LoRA's is inferred from its tensor
-shapes, and a token's from its empty-prompt embedding. In 0.6, `tiny` had other weights.
+shapes, and a token's from its empty-prompt embedding. In 0.6, `tiny` had other weights. Up to
+0.30, `toys` had the second name `toys-fast`, which manifests and training configs stored as typed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.core.weight_files import read_safetensors_header
-from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.loaders.built_in import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL, is_local_model
 from demo_t2v.loaders.weight_variants import list_component_weight_files
 
 MIN_COSINE: Final = 0.99
@@ -27,6 +28,7 @@ same model. The margin allows for bfloat16 rounding.
 # `sprites`.
 _LEGACY_LORA_BASES: Final = ("toys", "sprites-base", "sprites")
 _LEGACY_TOKEN_BASES: Final = ("toys", "sprites")
+_TOYS_FINGERPRINT: Final = "5be8925307d78e3c"
 _LORA_KEY: Final = re.compile(r"(?P<layer>.+)\.lora[._](?P<matrix>A|B|down|up)\.weight")
 _UNET_PREFIX: Final = re.compile(r"^((unet\.)?base_model\.model\.|lora_unet_)")
 
@@ -40,6 +42,17 @@ def upgrade_base(name: str | None, file: Path | None = None) -> str | None:
     if "null_state" in header:
         return _infer_token_base(file, header["null_state"], data_offset)
     return _infer_lora_base(header)
+
+
+def upgrade_model_name(name: str, fingerprint: str | None = None) -> str:
+    """Return today's name of a stored model name, which may also belong to a local folder.
+
+    The `fingerprint` of the weights tells the two apart. Without it, a local model has priority.
+    """
+    if name != "toys-fast":
+        return name
+    was_built_in = fingerprint == _TOYS_FINGERPRINT if fingerprint else not is_local_model(name)
+    return "toys" if was_built_in else name
 
 
 def read_layer_shapes(model: str) -> dict[str, list[int]]:

@@ -12,29 +12,41 @@ from demo_t2v.config.field_types import resolve_scalars
 from demo_t2v.config.schema import normalize_key
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.text_files import read_text
+from demo_t2v.loaders.upgrades import upgrade_model_name
 from demo_t2v.training.config.derived import AUTO, AUTO_COMMENT, STEP_FORMULAS
 
 _RENAMED_TASKS: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
 """The task names of 0.5."""
+_MODEL_NAME_KEYS: Final = ("base", "autoencoder", "clip", "teacher", "text")
 _KEYS_OF_CLIPS_RUNS: Final = {"lora", "latents", "encode_text", "ema_decay", "save_ckp_interval"}
 _PROBABILITY: Final = TypeAdapter[float](Annotated[float, Field(ge=0, le=1)])
 
 
 def upgrade_config(tree: Any) -> Any:
-    """Return a copy of a config's mapping with today's task names and keys.
-
-    Versions 0.10 to 0.28 recorded `p_zero_content: null` for every denoiser run. A value selects
-    the meaning that the dropout keys had in 0.1, where `p_zero` dropped both prompts.
+    """Return a copy of a config's mapping with today's task names, keys and model names.
 
     Raises ValueError if the dropout probabilities cannot be converted.
     """
     if not isinstance(tree, dict):
         return tree
+    upgraded = _upgrade_task_and_dropout(tree)
+    for key in _MODEL_NAME_KEYS:
+        if isinstance(name := tree.get(key), str):
+            upgraded[key] = upgrade_model_name(name)
+    return upgraded
+
+
+def _upgrade_task_and_dropout(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a config's mapping with today's task names and dropout keys.
+
+    Versions 0.10 to 0.28 recorded `p_zero_content: null` for every denoiser run. A value selects
+    the meaning that the dropout keys had in 0.1, where `p_zero` dropped both prompts.
+    """
     upgraded = dict(tree)
     if isinstance(task := tree.get("task"), str) and task in _RENAMED_TASKS:
         upgraded["task"] = _RENAMED_TASKS[task]
     key = _find_content_key(tree)
-    if (content := upgraded.pop(key, None)) is None:
+    if key is None or (content := upgraded.pop(key)) is None:
         return upgraded
     if _read_probability("p_zero_both", tree.get("p_zero_both", 0)):
         raise ValueError(f"`{key}` cannot be combined with `p_zero_both`. Remove one of them.")
@@ -48,6 +60,8 @@ def upgrade_config(tree: Any) -> Any:
 def upgrade_config_file(file: Path, content: dict[str, Any], overridden: Iterable[str]) -> Any:
     """Upgrade a config before its `overridden` keys are set, so that a run remembers today's keys.
 
+    Model names are left to `upgrade_config`, because a run would take a new name for an edit.
+
     Raises ConfigError if an override could have either meaning of `p_zero`.
     """
     keys = {*map(normalize_key, overridden)}
@@ -59,7 +73,7 @@ def upgrade_config_file(file: Path, content: dict[str, Any], overridden: Iterabl
             "`p_zero_content` to `p_zero`, and set `p_zero_motion` (formerly 0 by default)."
         )
     try:
-        return upgrade_config(content)
+        return _upgrade_task_and_dropout(content)
     except ValueError as error:
         raise ConfigError(f"{file}: {error}") from None
 
