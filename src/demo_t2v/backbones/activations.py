@@ -53,7 +53,7 @@ class BatchSpec:
 
     `predictions` is the number of predictions that the denoiser makes for each video at each step
     (2 with CFG). The denoiser sees at most `window` frames at once, or all frames if `window` is
-    None. For each prediction, the feature cache stores the deep features of `cached` frames.
+    None. For each prediction, the step cache stores the deep features of `cached` frames.
     """
 
     batch: int
