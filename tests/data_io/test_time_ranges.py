@@ -313,8 +313,14 @@ def test_start_without_a_partner_is_refused_with_advice_that_works(open_table, c
         ("sentiment", ['"[0.2, 0.8]"', '"[0.4, 0.6]"']),
         ("window", ['"[2, 9.5]"', '"[30, 37.5]"']),  # clips that are already cut
         ("window", ['"[0, 7.5]"', '"[0, 7.5]"']),
-        ("from", ["YouTube", "Pexels"]),
-        ("from", ["2019", "2021"]),
+        ("window", ['"[2, 12]"', '"[5, 15]"']),
+        ("confidence_interval", ['"[0.6, 0.9]"', '"[0.7, 0.8]"']),
+        ("token_spans", ['"[[2, 5]]"', '"[[1, 3]]"']),
+        ("from", ["1", "2"]),
+        ("t0", ["0.3", "0.5"]),
+        ("from,to", ["Paris,Rome", "Oslo,Bern"]),
+        ("from,to", ["2019,2020", "2021,2023"]),
+        ("in,out", ["1,0", "0,1"]),
         ("duration_in_seconds", ["7", "7"]),
     ],
 )
@@ -346,6 +352,9 @@ def test_unknown_column_of_ranges_is_refused_with_advice_that_works(open_table, 
         ("time_from;time_to", "0:03;0:07"),
         ("from_frame;to_frame", "24;56"),
         ("t0;t1", "3;7"),
+        ("t1;t2", "3;8"),
+        ("window_frames", "[24, 56]"),
+        ("window_ms", "[3000, 7000]"),
         ("frame_0;frame_1", "24;56"),
         ("In;Out", "3;7"),
     ],
@@ -360,7 +369,7 @@ def test_range_under_another_name_is_refused_with_one_row_per_video(open_table, 
 def test_column_is_refused_only_if_most_filled_cells_are_pairs(open_table):
     table = "file;labels;caption / @;[1, 2];a / @;[3, 4];b / @;{0};c / @;{0};d / @;{0};e"
     assert not open_table(table.format("[1, 2, 3]")).has_time_ranges
-    with pytest.raises(ClipError, match="different pairs of numbers in `labels`"):
+    with pytest.raises(ClipError, match="pairs of numbers in `labels`"):
         open_table(table.format("[]"))
 
 

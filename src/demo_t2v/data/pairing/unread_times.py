@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import random
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from fractions import Fraction
-from itertools import islice
+from itertools import islice, repeat
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,11 +27,14 @@ from demo_t2v.data.pairing.time_ranges import (
 )
 from demo_t2v.data.video.sampling import ClipSamplingConfig, TimeRange
 
-_START_WORD: Final = re.compile(
-    r"(start|begin)(_?(idx|index))?|onset|(?<!zone_)(?<!zone)offset|^from(?![a-z])|_from$"
-    r"|^t_?0$|(?<=^time)_?0$|(?<=^frame)_?0$|^in(_?(point|time))?$|^time_?in$"
+_START_WORD: Final = re.compile(r"(start|begin)(_?(idx|index))?|onset|(?<!zone_)(?<!zone)offset")
+_END_WORDS: Final = {"from": "to", "in": "out", "0": "1", "1": "2"}
+_FIRST_OF_TWO: Final = re.compile(r"(t_?|time_?|frame_?|)(from|in|0|1)(_?(?:time|frame|sec|ms))?")
+"""Matches a start such as `from` or `t0`, which counts only with its partner from `_END_WORDS`."""
+_RANGE_NAME: Final = re.compile(
+    r"((relevant|time|frame|clip|video)_?)?(window|moment|interval|segment|time)s?"
+    r"(_(s|secs?|seconds|ms|frames))?"
 )
-_RANGE_WORD: Final = re.compile(r"(^|_)(window|moment|interval|period|span|segment|time)s?($|_)")
 """Matches the name of a column whose pairs are checked even if each video has only one row."""
 _NOT_A_RANGE: Final = re.compile(
     r"(^|_)(ids?|hw|wh|dims?|ratio)$|size|resolution|shape|dimension|width|height|aspect"
@@ -43,6 +47,8 @@ _MAX_CELL_LENGTH: Final = 1000
 _OPENED_VIDEOS: Final = 20
 _NEAR_ZERO_SECONDS: Final = 0.1
 """An earlier start counts as 0, because ffprobe reports such starts for many whole files."""
+_END_TOLERANCE_SECONDS: Final = 1
+"""Annotations may end this long after their videos, because they are often rounded."""
 _FOLDER_RATE: Final = Fraction(30)
 """The frame rate that is assumed for a folder of frames."""
 _RANGE_NAMES: Final = {
@@ -65,14 +71,23 @@ def check_no_unread_times(
             continue
         if not _NOT_A_RANGE.search(name) and _holds_ranges(name, cells, videos, find_file):
             raise AmbiguityError(
-                f"{table}: The rows have different pairs of numbers in `{name}`, which may be "
-                f"time ranges. To train on these ranges, rename `{name}` to `timestamp` if it "
-                f"holds seconds, or to `cut` if it holds frames. {suggest_ignoring(name)}"
+                f"{table}: The pairs of numbers in `{name}` may be time ranges. To train on these "
+                f"ranges, rename `{name}` to `timestamp` if it holds seconds, or to `cut` if it "
+                f"holds frames. {suggest_ignoring(name)}"
             )
+        if find_file and (end := _find_end_column(name, columns)):
+            unit = get_unit(name)
+            rows = zip(cells, columns[end], strict=False)
+            if _are_inside_videos([*_parse_ranges(rows, unit)], find_file):
+                raise AmbiguityError(
+                    f"{table}: `{name}` and `{end}` may be time ranges. To train on these ranges, "
+                    f"name the columns {_RANGE_NAMES[unit]}. {suggest_ignoring(name)}"
+                )
         is_start = _START_WORD.search(name) and TIME_NAME.fullmatch(_START_WORD.sub("start", name))
         if is_start and find_file:
             unit = "frames" if re.search("idx|index", name) else get_unit(name)
-            if _are_inside_videos([*_parse_starts(cells, unit)], find_file):
+            rows = zip(cells, repeat(None))
+            if _are_inside_videos([*_parse_ranges(rows, unit)], find_file):
                 raise AmbiguityError(
                     f"{table}: `{name}` holds starts that lie inside their videos, but the table "
                     f"has no matching end. To train on time ranges, name the columns "
@@ -87,7 +102,7 @@ def _holds_ranges(
     find_file: Callable[[int], Path] | None,
 ) -> bool:
     """Return True for pairs that differ within a video, or for named ranges inside their videos."""
-    is_named = _RANGE_WORD.search(name) is not None
+    is_named = _RANGE_NAME.fullmatch(name) is not None
     if not is_named and len({*videos}) == len(videos):
         return False
     rows = _parse_increasing_pairs(cells, videos)
@@ -96,8 +111,20 @@ def _holds_ranges(
         return True
     if not is_named or find_file is None:
         return False
-    starts = [(row, pairs[0]) for row, pairs in rows.items() if pairs[0].start > _NEAR_ZERO_SECONDS]
-    return _are_inside_videos(starts, find_file)
+    first_pairs = [
+        (rows[row][0].start, rows[row][0].end) if row in rows else (None, None)
+        for row in range(len(cells))
+    ]
+    return _are_inside_videos([*_parse_ranges(first_pairs, get_unit(name))], find_file)
+
+
+def _find_end_column(name: str, columns: Cells) -> str | None:
+    """Return the partner of a column such as `from` or `t0`, if the table has one."""
+    match = _FIRST_OF_TWO.fullmatch(name)
+    if match is None or name.isdigit():
+        return None
+    end = match[1] + _END_WORDS[match[2]] + (match[3] or "")
+    return end if end in columns else None
 
 
 def _parse_increasing_pairs(
@@ -119,29 +146,32 @@ def _parse_increasing_pairs(
     return ordered if is_increasing else {}
 
 
-def _parse_starts(cells: Sequence[Any], unit: str) -> Iterator[tuple[int, TimeRange]]:
-    """Yield each row that starts after its video does, with a range that has an open end."""
+def _parse_ranges(rows: Iterable[Sequence[Any]], unit: str) -> Iterator[tuple[int, TimeRange]]:
+    """Yield the range of each row of a start and an end, if it starts after its video does."""
     times = TimeColumns((f"start_{unit}", f"end_{unit}"))
     first = 1 if unit == "frames" else _NEAR_ZERO_SECONDS  # frames may be counted from 1
-    for row, cell in enumerate(cells):
-        for found in times.parse([cell, None]):
+    for row, cells in enumerate(rows):
+        for found in times.parse(cells):
             if found.start > first:
                 yield row, found
 
 
 def _are_inside_videos(
-    starts: Sequence[tuple[int, TimeRange]], find_file: Callable[[int], Path]
+    ranges: Sequence[tuple[int, TimeRange]], find_file: Callable[[int], Path]
 ) -> bool:
-    """Return True if nearly all starts lie inside their videos.
+    """Return True if nearly all ranges lie inside their videos. An end may be open.
 
     The starts of clips that are already cut refer to their sources, so many lie after their ends.
     """
 
     def iter_results() -> Iterator[bool]:
-        for row, found in random.Random(0).sample(starts, len(starts)):  # may be sorted by start
+        for row, found in random.Random(0).sample(ranges, len(ranges)):  # may be sorted by start
             with suppress(VideoError, OSError):  # training reports unusable videos
                 frames, rate = _measure_video(find_file(row))
-                yield found.start * (1 if found.in_frames else rate) < frames
+                scale = 1 if found.in_frames else rate
+                latest_end = frames + _END_TOLERANCE_SECONDS * rate
+                has_valid_end = math.isinf(found.end) or found.end * scale <= latest_end
+                yield found.start < found.end and found.start * scale < frames and has_valid_end
 
     results = [*islice(iter_results(), _OPENED_VIDEOS)]
     return bool(results) and sum(results) >= _MIN_FRACTION * len(results)
