@@ -33,7 +33,7 @@ def store_former_name(*files: Path) -> None:
 
 
 def test_name_is_refused_on_the_command_line(tmp_path):
-    assert_one_line(run(tmp_path, GENERATE, "--model", "toys-fast"), 2, "was not found")
+    assert_one_line(run(tmp_path, GENERATE, "--model", "toys-fast"), 2, "name, `toys`")
 
 
 def test_videos_are_kept(tmp_path):

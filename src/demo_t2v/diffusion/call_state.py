@@ -107,7 +107,8 @@ def isolate_calls(method: Callable[P, R]) -> Callable[P, R]:
         with lock_pipeline(pipeline, [pipeline.scheduler, *models]):
             if pipeline.call_state is None:
                 return method(*args, **options)
-            # A callback has called its own pipeline, whose outer call still needs these values.
+            # A callback has called its own pipeline, which works if it swaps the scheduler.
+            # The outer call still needs these values.
             outer = pipeline._guidance_scale, pipeline._interrupt
             try:
                 return method(*args, **options)

@@ -27,6 +27,7 @@ from demo_t2v.loaders.training_runs import (
     find_latest_file,
     is_training_output,
 )
+from demo_t2v.loaders.upgrades import upgrade_model_name
 
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
@@ -94,6 +95,8 @@ def locate(name: str) -> Source:
     problem, hint = "was not found", f"Use {accepted}."
     if path.parent == Path("models"):  # the weights folder of the official code
         hint = f"Run `demo-t2v download base demo --to models`, or use {accepted}."
+    if (renamed := upgrade_model_name(name)) != name:
+        hint = f"Use its current name, `{renamed}`."
     hint = suggest_clone(path) or hint
     if link := describe_broken_link(path):
         problem = f"cannot be read: {link}"
