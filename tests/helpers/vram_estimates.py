@@ -3,12 +3,12 @@
 Each includes 0.75 GiB for the driver.
 """
 
-GENERATION = {"none": 7.2, "model": 4.5, "sequential": 1.4}
+GENERATION = {"none": 7.5, "model": 4.4, "sequential": 1.2}
 """One video of DEMO, by `--offload`."""
-LORA = {8: 6.4, 24: 16.3, 80: 50.5}
+LORA = {8: 6.4, 24: 16.4, 80: 50.5}
 """A LoRA of DEMO, by the size of the GPU."""
 RECIPE = {
-    "raft": {1: 10.6, 2: 12.7, 4: 16.9, 8: 19.3},
+    "raft": {1: 10.6, 2: 12.7, 4: 15.8, 8: 19.3},
     "lucas_kanade": {1: 9.8, 2: 11.2, 4: 13.9, 8: 19.2},
 }
 """The official recipe, by flow estimator and micro-batch size."""

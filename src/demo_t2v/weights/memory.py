@@ -65,16 +65,16 @@ from demo_t2v.weights.model import ModelInfo
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Memory needed in addition to weights and activations, in bytes, by device type.
 
-On the CPU, Python and its libraries use about 400 MiB. The GPU value covers the driver context and
-library workspaces; it is an estimate and has not been measured.
+On the CPU, Python and its libraries use about 400 MiB. The GPU value covers the CUDA context, which
+is outside torch's allocator and took 788 MiB on an H200.
 """
 OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
 """Ratio of device memory usage to the total size of the live tensors.
 
 On the CPU, the ratio exceeds 1 because convolutions make reordered copies of tensors and the
 allocator retains freed memory. For the `sprites` model, the measured ratio is 2.2 on workloads
-ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU value is an estimate and
-has not been measured.
+ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. For the GPU value, see the VRAM
+measurements in `benchmarks/README.md`.
 """
 _DIT_FRAGMENTATION: Final = 3.0
 """The RAM that `keep_freed_memory` may add to the estimate of Wan and LTX, in activations.
