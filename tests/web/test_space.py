@@ -155,6 +155,10 @@ def test_zero_gpu_errors_reach_the_visitor(tmp_path, flat_folder):
     assert done.returncode == 0, done.stderr
     video, *errors = re.findall(r"<p role=.*?>(.*)</p>", done.stdout)
     assert video.startswith("1 video in")
-    named = ["^The step cache.*HeunDiscreteScheduler", "^Out of memory", "^You have exceeded.*12s left"]
+    named = [
+        "^The step cache.*HeunDiscreteScheduler",
+        "^Out of memory",
+        "^You have exceeded.*12s left",
+    ]
     for pattern, error in zip(named, errors, strict=True):
         assert re.search(pattern, error)
