@@ -366,6 +366,13 @@ def test_range_under_another_name_is_refused_with_one_row_per_video(open_table, 
     assert not open_table(table.format(f"ignored_{columns}")).has_time_ranges
 
 
+def test_ranges_in_milliseconds_are_refused_with_advice_that_works(open_table):
+    table = "file;{};caption / @;[0, 3000];night / @;[3000, 7500];day"
+    with pytest.raises(ClipError, match="`timestamp_ms` for milliseconds"):
+        open_table(table.format("window_ms"))
+    assert_own_scenes(sample(open_table(table.format("timestamp_ms"))))
+
+
 def test_column_is_refused_only_if_most_filled_cells_are_pairs(open_table):
     table = "file;labels;caption / @;[1, 2];a / @;[3, 4];b / @;{0};c / @;{0};d / @;{0};e"
     assert not open_table(table.format("[1, 2, 3]")).has_time_ranges

@@ -72,8 +72,8 @@ def check_no_unread_times(
         if not _NOT_A_RANGE.search(name) and _holds_ranges(name, cells, videos, find_file):
             raise AmbiguityError(
                 f"{table}: The pairs of numbers in `{name}` may be time ranges. To train on these "
-                f"ranges, rename `{name}` to `timestamp` if it holds seconds, or to `cut` if it "
-                f"holds frames. {suggest_ignoring(name)}"
+                f"ranges, rename `{name}` to `timestamp` for seconds, `timestamp_ms` for "
+                f"milliseconds or `cut` for frames. {suggest_ignoring(name)}"
             )
         if find_file and (end := _find_end_column(name, columns)):
             unit = get_unit(name)
