@@ -6,11 +6,9 @@ weight in every step. The values are reordered within their own memory, so no co
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -18,16 +16,15 @@ from torch import nn
 from demo_t2v.models.kernel_dispatch import Kernels
 
 _CHANNELS_LAST: Final = {4: torch.channels_last, 5: torch.channels_last_3d}
-_locks: Final[WeakKeyDictionary[nn.Module, threading.RLock]] = WeakKeyDictionary()
 
 
 @contextmanager
 def channels_last_weights(model: nn.Module, kernels: Kernels) -> Iterator[None]:
-    """Reorder the weights inside the block. Threads that share `model` take turns.
+    """Reorder the weights inside the block. The caller must hold the model's lock.
 
     The former layout is restored, because optimizers and safetensors expect contiguous weights.
     """
-    with _locks.setdefault(model, threading.RLock()), ExitStack() as restore:
+    with ExitStack() as restore:
         for weight in model.parameters():
             layout = _CHANNELS_LAST.get(weight.ndim)
             if layout is None or not kernels.can_read(weight):
