@@ -93,6 +93,7 @@ def test_complete_cache_needs_neither_its_videos_nor_write_access(
         ("0.28", "finished.yaml", "latents"),
         ("0.29", "finished.yaml", "latents"),
         ("0.30", "finished.yaml", "latents"),
+        ("0.31", "finished.yaml", "latents"),
     ],
 )
 def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, tmp_path) -> None:

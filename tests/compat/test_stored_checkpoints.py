@@ -154,6 +154,7 @@ def test_runs_without_a_config_record_resume(release, name, options, losses, tmp
         slow("0.29", "clips-unfinished", "--clips clips --name clips-unfinished"),
         slow("0.29", "scratch/demo", "--clips clips --from-scratch --name scratch"),
         ("0.30", "unfinished", "--config unfinished.yaml"),
+        ("0.31", "unfinished", "--config unfinished.yaml"),
     ],
 )
 def test_runs_with_a_config_record_resume(release, name, options, tmp_path, caplog) -> None:
@@ -229,6 +230,7 @@ def test_change_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None
         ),
         ("0.29", "finished", "--config finished.yaml"),
         ("0.30", "finished", "--config finished.yaml"),
+        ("0.31", "finished", "--config finished.yaml"),
         *(
             slow("0.29", name, f"--config {name}.yaml")
             for name in ("restarted", "full", "distilled")

@@ -45,6 +45,7 @@ LOST_VIDEOS = {
     "0.28": (ALL, ()),
     "0.29": (ALL, ()),
     "0.30": (ALL, ()),
+    "0.31": (ALL, ()),
 }
 """For each release with finished folders: the videos to delete, and the folders to leave alone.
 
@@ -64,7 +65,7 @@ def read_manifests(stored: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize(
-    "release", [name if name == "0.30" else slow(name) for name in LOST_VIDEOS]
+    "release", [name if name == "0.31" else slow(name) for name in LOST_VIDEOS]
 )
 def test_finished_videos_are_not_generated_again(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
@@ -120,7 +121,7 @@ def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None
             assert is_same(found, frames[video]), video
             continue
         assert read_video(video)[1] == pytest.approx(rates[video], abs=0.01), video
-        if release in ("0.8", "0.28", "0.29", "0.30"):  # these videos come from built-in models
+        if release in ("0.8", "0.28", "0.29", "0.30", "0.31"):  # videos of built-in models
             assert new["model_hash"] == record["model_hash"], video
         elif release != "0.1":  # 0.1 used other codec settings
             assert np.abs(found - frames[video]).mean() < 1, video

@@ -115,6 +115,7 @@ def test_synthetic_scores_go_into_cards_and_reports(release, model, scores, tmp_
         ("0.28", "videos.json"),
         ("0.29", "videos.json comparison/*.json"),
         ("0.30", "comparison/*.json"),
+        ("0.31", "comparison/*.json"),
     ],
 )
 def test_report_finds_the_evaluated_videos(release, patterns, tmp_path) -> None:
@@ -232,7 +233,7 @@ def test_cached_flow_is_neither_rewritten_nor_stale(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["0.29", "0.30"])
+@pytest.mark.parametrize("release", ["0.29", "0.30", "0.31"])
 def test_comparison_is_repeated_without_generating_a_video(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
     out = stored / "comparison"

@@ -43,6 +43,7 @@ COMMITS = {
     "0.28": "bfdd60cb",
     "0.29": "56498079",
     "0.30": "b6250c83",
+    "0.31": "d7bbe454",
 }
 """The commit of each release that has stored data, which is also the name of its folder."""
 _ARCHIVE = "stored.tar.xz"
