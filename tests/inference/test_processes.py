@@ -415,6 +415,10 @@ def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, st
     assert len(json.loads(stdout)["videos"]) == 12
     for file in workdir.glob("ray/.*.partial"):  # the actor may have been killed during a write
         file.unlink()
+    # Its successor sets aside what it had written without a record: a video, or only its name.
+    for file in workdir.glob("ray/.changed/*/*"):
+        assert not file.stat().st_size or hash_path(file) == reference[file.name]
+    shutil.rmtree(workdir / "ray/.changed", ignore_errors=True)
     assert hashes(workdir / "ray") == reference
 
 
