@@ -14,6 +14,7 @@ from demo_t2v.core.errors import ConfigError
 
 Feature = Literal[
     "compile",
+    "cuda_graphs",
     "deepspeed",
     "fused_kernels",
     "lora",
@@ -67,6 +68,8 @@ CONFLICTS: Final = (
     Conflict("model_reuse", {"deepspeed"}),
     # torch.compile generates its own kernels.
     Conflict("fused_kernels", {"compile"}),
+    # A graph repeats the same operations on weights at fixed addresses.
+    Conflict("cuda_graphs", {"compile", "deepspeed", "offloading"}),
 )
 
 
@@ -75,7 +78,6 @@ def get_features(config: InferenceConfig) -> set[Feature]:
     is_selected: dict[Feature, bool] = {
         "compile": config.compile,
         "deepspeed": config.deepspeed_config is not None,
-        "fused_kernels": config.fused_kernels,
         "lora": bool(config.lora),
         "max_memory": config.max_memory is not None,
         "offload_option": config.offload != "none",
@@ -87,11 +89,6 @@ def get_features(config: InferenceConfig) -> set[Feature]:
 def is_available(feature: Feature, features: Set[Feature]) -> bool:
     """Return True if none of `features` excludes `feature`."""
     return not any(row.feature == feature and row.excluded_by & features for row in CONFLICTS)
-
-
-def uses_fused_kernels(features: Set[Feature]) -> bool:
-    """Return True if the fused kernels are selected and available."""
-    return "fused_kernels" in features and is_available("fused_kernels", features)
 
 
 def check_features(features: Set[Feature]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
@@ -14,11 +15,22 @@ from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.diffusion.guidance import Denoiser
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.diffusion.noise import NoiseProcess
+from demo_t2v.diffusion.prepared_unet import PreparedUNet
 from demo_t2v.diffusion.sampling import denoising_loop
 from demo_t2v.diffusion.windows import fuse_windows
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+@dataclass(frozen=True)
+class StepObserver:
+    """A step callback that never changes the model, so the call need not inspect it again."""
+
+    function: Callable[..., dict[str, Any]]
+
+    def __call__(self, *args: Any) -> dict[str, Any]:
+        return self.function(*args)
 
 
 @dataclass
@@ -44,7 +56,7 @@ class CallState:
         scheduler, timesteps = self.pipeline.scheduler, self._iterate_timesteps()
         outer, self.pipeline.call_state = self.pipeline.call_state, self
         try:
-            with self.denoiser.sampling(latents.device):
+            with self._prepare_unet(latents.device):
                 latents = denoising_loop(
                     denoise, latents, scheduler, timesteps, self._run_callback, **step_kwargs
                 )
@@ -57,6 +69,25 @@ class CallState:
         if self.padding is None:
             return latents
         return torch.cat([latents, self.padding], dim=2)
+
+    @property
+    def _has_user_callback(self) -> bool:
+        return self.callback is not None and not isinstance(self.callback, StepObserver)
+
+    @contextmanager
+    def _prepare_unet(self, device: torch.device) -> Iterator[None]:
+        """Let the denoiser use CUDA graphs inside the block, if they are enabled."""
+        denoiser = self.denoiser
+        # A replay would skip the Python code that fills the step cache and collects the maps.
+        if not self.pipeline.cuda_graphs or denoiser.cache or denoiser.attention is not None:
+            yield
+            return
+        passes = len(self.pipeline.scheduler.timesteps) * len(self.windows)
+        denoiser.prepared = PreparedUNet(denoiser.unet, device, passes, self._has_user_callback)
+        try:
+            yield
+        finally:
+            denoiser.prepared.release()
 
     def _iterate_timesteps(self) -> Iterator[Tensor]:
         """Yield the timesteps and update the progress bar, stopping if a callback interrupts."""
@@ -91,6 +122,8 @@ class CallState:
             updated = self.callback(self.pipeline, step, timestep, tensors)
         finally:
             self.is_in_callback = False
+        if self._has_user_callback and self.denoiser.prepared is not None:
+            self.denoiser.prepared.inspect_model()
         return self.append_padding(updated.pop("latents", latents))
 
 

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
-from typing import Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor
 
 from demo_t2v.diffusion.caching import StepCache
 from demo_t2v.diffusion.guidance import PROMPTS, Condition, ContentMotionGuidance
+from demo_t2v.diffusion.prepared_unet import PreparedUNet
 from demo_t2v.diffusion.windows import average_windows
-from demo_t2v.models.fused_kernels import find_kernels
 from demo_t2v.models.text import TextEmbeddings
-from demo_t2v.models.unet import DemoUNet
-from demo_t2v.models.weight_layout import channels_last_weights
+from demo_t2v.models.unet import DemoUNet, DemoUNetOutput
 
 
 @dataclass
@@ -36,6 +34,8 @@ class GuidedDenoiser:
     """The step cache. The caller must call `next_step` before each denoising step."""
     adjust_guider: Callable[[ContentMotionGuidance], ContentMotionGuidance] | None = None
     """If set, maps `guider` to the guidance of the current step."""
+    prepared: PreparedUNet | None = None
+    """If set, runs the UNet passes. It cannot be combined with `attention` or `cache`."""
 
     def __call__(self, latents: Tensor, timestep: Tensor) -> Tensor:
         noise_level = float(timestep) / self.num_train_timesteps
@@ -44,16 +44,6 @@ class GuidedDenoiser:
             dtype = torch.float32 if timestep.is_floating_point() else timestep.dtype  # for MPS
             timestep = latents.new_full((), timestep.item(), dtype=dtype)
         return guider(partial(self._predict, latents, timestep), noise_level)
-
-    @contextmanager
-    def sampling(self, device: torch.device) -> Iterator[None]:
-        """Prepare the UNet for a sampling loop on `device`, if it runs with the fused kernels."""
-        kernels = find_kernels(self.unet, device, self.dtype)
-        if kernels is None:
-            yield
-            return
-        with channels_last_weights(self.unet, kernels):
-            yield
 
     def select_frames(self, window: slice) -> Self:
         """Return a denoiser for a window of frames, slicing any per-frame embeddings."""
@@ -94,16 +84,22 @@ class GuidedDenoiser:
         """Run the UNet once, with the conditions stacked along the batch dimension."""
         states = reduce(TextEmbeddings.concatenate, map(self._select_embeddings, conditions))
         attention = self.attention if motion_strength else None
-        output = self.unet(
-            torch.cat([latents] * len(conditions)).to(self.dtype),
-            timestep,
-            states.content.to(self.dtype),
-            None if states.motion is None else states.motion.to(self.dtype),
+        embeddings = [states.content] if states.motion is None else [states.content, states.motion]
+        sample = torch.cat([latents] * len(conditions)).to(self.dtype)
+        inputs = sample, timestep, *(tensor.to(self.dtype) for tensor in embeddings)
+        unet: Any = self.unet  # mypy cannot see that a diffusers model is callable
+        forward: Callable[..., DemoUNetOutput] = partial(
+            unet,
             motion_strength=motion_strength,
             eot_index=None if attention is None else states.eot_index,
             cache=self.cache and self.cache.get_next_pass_cache((conditions, motion_strength)),
             num_conditions=len(conditions),
         )
+        if self.prepared is not None:
+            key = len(conditions), motion_strength
+            prediction = self.prepared.run(lambda *args: forward(*args).sample, *inputs, key=key)
+            return list(prediction.float().chunk(len(conditions)))
+        output = forward(*inputs)
         if attention is not None:
             maps = output.mean_eot_attention.chunk(len(conditions))
             attention.append(maps[conditions.index(PROMPTS)].cpu())

@@ -8,6 +8,7 @@ from typing import Final
 import torch
 
 from demo_t2v.core.compiler import CompileError
+from demo_t2v.core.cuda_graphs import CaptureError
 from demo_t2v.core.devices import (
     as_device_error,
 )
@@ -19,7 +20,7 @@ class CancelledError(Exception):
 
 
 # These errors end the run, unless `can_retry_with_smaller_batch` returns True.
-_FATAL: Final = (OSError, CancelledError, CompileError, torch.AcceleratorError)
+_FATAL: Final = (OSError, CancelledError, CompileError, CaptureError, torch.AcceleratorError)
 _KERNEL_LAUNCH_ERRORS: Final = ("invalid configuration argument", "CUDA error: invalid argument")
 """The messages for a kernel launch with too many blocks, which depend on the CUDA version."""
 

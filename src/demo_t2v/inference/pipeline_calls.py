@@ -20,7 +20,7 @@ from demo_t2v.conditioning.pipeline_inputs import (
     warn_about_unused_negatives,
 )
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.execution import get_features, uses_fused_kernels
+from demo_t2v.config.execution import get_features, is_available
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, ResolvedConfig, get_flag
 from demo_t2v.core.errors import ConfigError, MotionPromptError
 from demo_t2v.core.messages import quote_value, warn_once
@@ -30,6 +30,7 @@ from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
+from demo_t2v.models.fused_kernels import set_fused_kernels
 from demo_t2v.weights.model import VideoPipeline, get_model_info, is_demo_pipeline
 
 if TYPE_CHECKING:
@@ -76,11 +77,14 @@ class DemoCalls:
             pipeline.enable_cache(CacheConfig(config.cache, config.cache_interval))
 
     def configure_kernels(self, config: InferenceConfig) -> None:
-        """Turn the fused kernels on or off. The pipeline itself checks its device and layers."""
-        if uses_fused_kernels(get_features(config)):
-            self.pipeline.enable_fused_kernels()
-        else:
-            self.pipeline.disable_fused_kernels()
+        """Apply the option for the fused kernels. The models check their device and layers."""
+        is_possible = is_available("fused_kernels", get_features(config))
+        models = self.pipeline.unet, self.pipeline.vae
+        set_fused_kernels(models, config.fused_kernels if is_possible else False)
+
+    def allow_cuda_graphs(self, is_allowed: bool) -> None:
+        """Let the next calls use CUDA graphs. The pipeline decides whether a pass suits them."""
+        self.pipeline.cuda_graphs = is_allowed
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Raise ConfigError if the scheduler or step cache does not support the step count."""
@@ -141,6 +145,9 @@ class BackboneCalls:
 
     def configure_kernels(self, config: InferenceConfig) -> None:
         """Do nothing, because these models have no fused kernels."""
+
+    def allow_cuda_graphs(self, is_allowed: bool) -> None:
+        """Do nothing, because these models use no CUDA graphs."""
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Warn if the steps do not suit the LoRAs or a distilled model."""

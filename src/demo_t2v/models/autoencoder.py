@@ -10,7 +10,6 @@ from torch import Tensor, nn
 from demo_t2v.core.pixel_range import check_pixel_range
 from demo_t2v.models.fused_kernels import use_kernels
 from demo_t2v.models.resnet import use_fused_layers
-from demo_t2v.models.unet import DemoUNet
 from demo_t2v.models.upsampling import use_subpixel_convs
 
 
@@ -19,7 +18,7 @@ def prepare_vae(vae: AutoencoderKL | None) -> None:
     if isinstance(vae, nn.Module):
         use_subpixel_convs(vae)
         use_fused_layers(vae)
-        vae.fused_kernels = getattr(vae, "fused_kernels", DemoUNet.fused_kernels)
+        vae.fused_kernels = getattr(vae, "fused_kernels", None)
         _fix_modelscope_tile_size(vae)
 
 

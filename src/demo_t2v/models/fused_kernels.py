@@ -5,9 +5,11 @@ The choice never depends on a timing, so a seed gives the same video every time.
 
 from __future__ import annotations
 
+import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, Final
 
 import torch
@@ -15,34 +17,77 @@ from torch import Tensor, nn
 
 from demo_t2v.models import ops
 from demo_t2v.models.device_layers import attend_with_matmuls
-from demo_t2v.models.kernel_dispatch import Kernels
+from demo_t2v.models.kernel_dispatch import Kernels, get_active_kernels
 
 _WIDTH_MULTIPLE: Final = 64
 """The kernels' tile width. Other models, like the built-in ones, are too small to repay Triton's
 start-up.
 """
+_MAX_SMALL_POSITIONS: Final = 1 << 15
+"""The most latent positions in a UNet pass that a very fast GPU finishes before the CPU has
+launched it, such as one guided video of 16x32x32. Triton's launches would then only add time.
+"""
+_FAST_GENERATIONS: Final = (9, 10)
+"""The major compute capabilities of those GPUs: Hopper and the data center's Blackwell."""
 _TOLERANCE: Final = 2.0
 """The relative error that the self-test accepts, in units of the dtype's epsilon."""
 
 _tested: Final[dict[tuple[torch.device, torch.dtype], Kernels]] = {}
 _lock: Final = threading.Lock()
+_log = logging.getLogger(__name__)
 
 
-def find_kernels(model: Any, device: torch.device, dtype: torch.dtype) -> Kernels | None:
-    """Return the kernels with which a UNet or a VAE would run now, or None for PyTorch's."""
-    if torch.compiler.is_compiling() or not getattr(model, "fused_kernels", False):
+def set_fused_kernels(models: Iterable[Any], enabled: bool | None) -> None:
+    """Turn the kernels of UNets and VAEs on or off. With None, `find_kernels` decides."""
+    for model in models:
+        if model is not None:
+            model.fused_kernels = enabled
+
+
+def find_kernels(
+    model: Any, device: torch.device, dtype: torch.dtype, positions: int | None = None
+) -> Kernels | None:
+    """Return the kernels with which a UNet or a VAE would run now, or None for PyTorch's.
+
+    `positions` is the number of latent positions in a UNet pass that runs without a CUDA graph.
+    """
+    choice = getattr(model, "fused_kernels", False)
+    if torch.compiler.is_compiling() or choice is False:
         return None
     if not is_supported(device, dtype) or torch.is_grad_enabled():
         return None
-    if torch.is_autocast_enabled(device.type) or _is_compiled(model):
+    if torch.is_autocast_enabled(device.type) or is_compiled(model):
         return None
     if any(width % _WIDTH_MULTIPLE for width in model.config.block_out_channels):
+        return None
+    is_small = positions is not None and positions <= _MAX_SMALL_POSITIONS
+    if choice is None and is_small and waits_for_small_passes(device):
         return None
     with _lock:
         if (device, dtype) not in _tested:
             _tested[device, dtype] = run_self_test(Kernels(device, dtype))
     kernels = _tested[device, dtype]
-    return None if kernels.has_failed else kernels
+    if kernels.failure is None:
+        return kernels
+    if choice:
+        _warn_about_failure(device, kernels.failure)
+    return None
+
+
+@cache
+def _warn_about_failure(device: torch.device, reason: str) -> None:
+    _log.warning(
+        "Continuing with PyTorch's kernels, because the fused kernels cannot run on %s (%s). They "
+        "need Triton, a C compiler, Python's headers (python3-dev) and a writable "
+        "TRITON_CACHE_DIR.",
+        device,
+        reason.removesuffix("."),
+    )
+
+
+def waits_for_small_passes(device: torch.device) -> bool:
+    """Return True if the GPU runs a small pass faster than the CPU can launch it."""
+    return torch.cuda.get_device_capability(device)[0] in _FAST_GENERATIONS
 
 
 def is_supported(device: torch.device, dtype: torch.dtype) -> bool:
@@ -53,13 +98,13 @@ def is_supported(device: torch.device, dtype: torch.dtype) -> bool:
 
 
 @contextmanager
-def use_kernels(model: Any, x: Tensor) -> Iterator[Tensor]:
+def use_kernels(model: Any, x: Tensor, positions: int | None = None) -> Iterator[Tensor]:
     """Activate the kernels for `model` if possible, and yield x (N, C, H, W) in their layout.
 
     All layers preserve the channels-last format, which turns their reshapes into views. Without the
     kernels, a GPU's group norm would make a contiguous copy, so x stays as it is.
     """
-    kernels = find_kernels(model, x.device, x.dtype)
+    kernels = get_active_kernels() or find_kernels(model, x.device, x.dtype, positions)
     if kernels is None:
         yield x
     else:
@@ -80,11 +125,12 @@ def run_self_test(kernels: Kernels) -> Kernels:
         is_attention = operation is ops.short_attention  # a chosen backend may not run on a CPU
         expected = _join((attend_with_matmuls if is_attention else operation)(*on_cpu))
         if not (_join(actual) - expected).norm() <= tolerance * expected.norm():
-            kernels.give_up(f"{operation.__name__} gave a wrong result")
+            kernels.failure = f"{operation.__name__} gave a wrong result"
     return kernels
 
 
-def _is_compiled(model: nn.Module) -> bool:
+def is_compiled(model: nn.Module) -> bool:
+    """Return True if `torch.compile` runs the model or its blocks."""
     is_wrapped = hasattr(model, "_orig_mod") or model._compiled_call_impl is not None
     return is_wrapped or getattr(model, "has_compiled_blocks", False)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -20,7 +19,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _PLAIN_TYPES: Final = (Tensor, nn.Parameter)
-_log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -29,7 +27,13 @@ class Kernels:
 
     device: torch.device
     dtype: torch.dtype
-    has_failed: bool = False
+    failure: str | None = None
+    """Why PyTorch has replaced the kernels for the rest of the process."""
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the kernels cannot run."""
+        return self.failure is not None
 
     @contextmanager
     def activate(self) -> Iterator[None]:
@@ -60,19 +64,8 @@ class Kernels:
         except Exception as error:  # Triton, its compilers and its cache raise many kinds
             if is_out_of_memory(error):
                 raise
-            self.give_up(summarize_error(error))
+            self.failure = summarize_error(error)
             return None
-
-    def give_up(self, reason: str) -> None:
-        """Use PyTorch for the rest of the process, and say why."""
-        if not self.has_failed:
-            self.has_failed = True
-            _log.warning(
-                "Continuing with PyTorch's kernels, because the fused kernels cannot run "
-                "on %s (%s). They need Triton, a C compiler and a writable TRITON_CACHE_DIR.",
-                self.device,
-                reason.removesuffix("."),
-            )
 
 
 _active: Final[ContextVar[Kernels | None]] = ContextVar("kernels", default=None)

@@ -6,6 +6,7 @@ Each function is the plain PyTorch form, which is the reference. While the kerne
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 import torch
@@ -15,6 +16,7 @@ from torch.nn import functional as F
 
 from demo_t2v.models.device_layers import FrameConv, SpatialConv, scaled_dot_product_attention
 from demo_t2v.models.kernel_dispatch import get_active_kernels, has_hooks, has_kernel
+from demo_t2v.models.weight_copies import get_copy
 
 _PLAIN_CONVS: Final = (nn.Conv2d, SpatialConv, FrameConv)
 
@@ -98,6 +100,8 @@ def convolve_before_bias(conv: nn.Module, x: Tensor) -> tuple[Tensor, Tensor | N
     if conv.padding_mode != "zeros" or not kernels.can_read(conv.weight):
         return conv(x), None
     weight = conv.weight[..., 0] if isinstance(conv, FrameConv) else conv.weight
+    # cuDNN needs the weight in the layout of the activations.
+    weight = get_copy(conv, partial(weight.contiguous, memory_format=torch.channels_last))
     y = F.conv2d(x, weight, None, conv.stride[:2], conv.padding[:2], conv.dilation[:2], conv.groups)
     return y, conv.bias
 
