@@ -1,19 +1,23 @@
 """Checks of the Triton kernels, for a real GPU or for Triton's interpreter in a subprocess.
 
-python -m helpers.triton_kernels interpret      # with TRITON_INTERPRET=1
-python -m helpers.triton_kernels compile 80 90  # for these compute capabilities, without a GPU
+python -m helpers.triton_kernels forward             # with TRITON_INTERPRET=1
+python -m helpers.triton_kernels backward            # likewise
+python -m helpers.triton_kernels compile 90 float16  # for this compute capability, without a GPU
 """
 
 import copy
 import json
 import sys
 from collections import Counter
+from functools import partial
+from itertools import product
 from types import SimpleNamespace
 
 import torch
 
-from demo_t2v.models import fused_kernels, ops
+from demo_t2v.models import ops
 from demo_t2v.models.kernel_dispatch import Kernels
+from demo_t2v.models.kernel_self_test import evaluate, make_examples, run_self_test
 from demo_t2v.models.unet import DemoUNet
 
 SMALL_UNET = {
@@ -31,8 +35,8 @@ SMALL_UNET = {
 class CountingKernels(Kernels):
     """Counts the operations that ran as kernels."""
 
-    def __init__(self, device, dtype):
-        super().__init__(torch.device(device), dtype)
+    def __init__(self, device, dtype, has_gradients=False):
+        super().__init__(torch.device(device), dtype, has_gradients)
         self.counts = Counter()
 
     def run(self, name, *args):
@@ -55,7 +59,7 @@ def relative_error(actual, expected):
     return float((actual.double() - expected.double()).norm() / expected.double().norm())
 
 
-def list_cases(device, dtype):
+def list_cases(device, dtype, has_gradients):
     """Return each operation with arguments whose sizes fill no tile exactly."""
     torch.manual_seed(0)
 
@@ -72,8 +76,23 @@ def list_cases(device, dtype):
         tensors = (draw(2, length, 3, 64, std=std) for length in (queries, keys, keys))
         return ops.short_attention, tuple(x.transpose(1, 2) for x in tensors)
 
+    def attend_across_frames():
+        joint = draw(2, 13, 3, 3, 2, 64)  # as if from one projection
+        return ops.short_attention, tuple(x.movedim(1, -2) for x in joint.unbind(-3))
+
+    def attend_with_map(queries, keys):
+        token_index = torch.tensor([2, -1], device=device)
+        return ops.attention_with_map, (*attend(queries, keys)[1], token_index, None)
+
+    def in_float32(case):  # a norm's weights under autocast
+        operation, arguments = case
+        return operation, [x.float() if getattr(x, "ndim", 0) == 1 else x for x in arguments]
+
+    def unaligned(*shape):  # Triton specializes on pointers that are multiples of 16, and on 1
+        return draw(1 + torch.Size(shape).numel())[1:].view(shape)
+
     rows = draw(2, 13, 11, 80).permute(0, 3, 1, 2)
-    return {
+    cases = {
         "group norm": norm(rows, 4, None, False),
         "group norm, channels first": norm(draw(1, 24, 3, 5), 8, draw(24), True),
         "group norm, large mean": norm(rows + 200, 4, draw(2, 80), True),
@@ -92,45 +111,72 @@ def list_cases(device, dtype):
         "attention, text": attend(70, 77),
         "attention, most keys": attend(5, 128),
         "attention, large scores": attend(65, 64, std=6),
+        "attention, across frames": attend_across_frames(),
+        "attention, with a map": attend_with_map(70, 77),
+        "group norm, float32 weights": in_float32(norm(rows, 4, draw(80), True)),
+        "layer norm, float32 weights": in_float32(layer_norm(draw(7, 80), draw(7, 80))),
+        "group norm, unaligned": norm(unaligned(1, 3, 5, 72).movedim(-1, 1), 8, draw(72), True),
+        "layer norm, unaligned": layer_norm(unaligned(1, 72), unaligned(1, 72)),
+        "geglu, one channel": (ops.geglu, (unaligned(33, 2),)),
+        "attention, unaligned": (ops.short_attention, tuple(unaligned(3, 1, 1, 65, 64))),
+    }
+    if has_gradients:
+        # In these cases, some gradients are zero or are sums that cancel.
+        for name in ("attention, one key", "group norm, several tiles per part"):
+            del cases[name]
+        return cases | {"group norm, many rows": norm(draw(1, 8, 70, 67), 2, None, True)}
+    x, weight = draw(3, 47, 192), draw(256, 192, std=0.1)
+    return cases | {
+        "linear with geglu": (ops.linear_geglu, (x, weight, draw(256))),
+        "linear with a sum": (ops.add_linear, (draw(3, 47, 256), x, weight, draw(256), 0.5)),
     }
 
 
-@torch.no_grad()
-def measure_errors(device, dtype):
-    """Return the error of each case against float64, in units of the dtype's epsilon."""
-    kernels, errors = Kernels(torch.device(device), dtype), {}
-    for name, (operation, arguments) in list_cases(device, dtype).items():
-        with kernels.activate():
-            actual = kernels.run(operation.__name__, *arguments)
-        assert actual is not None, name
-        expected = operation(*(x.double() if torch.is_tensor(x) else x for x in arguments))
-        pairs = (
-            zip(actual, expected, strict=True) if type(actual) is tuple else [(actual, expected)]
-        )
-        errors[name] = max(relative_error(*pair) for pair in pairs) / torch.finfo(dtype).eps
+def measure_errors(device, dtype, has_gradients=False):
+    """Return each case's largest error against float64, in units of the dtype's epsilon."""
+    kernels, errors = Kernels(torch.device(device), dtype, has_gradients), {}
+    for name, (operation, arguments) in list_cases(device, dtype, has_gradients).items():
+        exact = [
+            x.double() if torch.is_tensor(x) and x.is_floating_point() else x for x in arguments
+        ]
+        with torch.set_grad_enabled(has_gradients):
+            with kernels.activate():
+                actual = evaluate(partial(kernels.run, operation.__name__), arguments)
+            assert actual, (name, kernels.failure)
+            pairs = zip(actual, evaluate(operation, exact), strict=True)
+        largest = torch.tensor([relative_error(*pair) for pair in pairs]).max()  # keeps NaN
+        errors[name] = float(largest) / torch.finfo(dtype).eps
     return errors
 
 
-@torch.no_grad()
-def interpret():
+def run_unet(unet, has_gradients):
+    """Return a small UNet's prediction, or its gradients with checkpointing and the maps."""
+    torch.manual_seed(0)
+    sample = torch.randn(1, 4, 3, 1, 2).repeat(2, 1, 1, 1, 1)
+    inputs = sample, torch.randn(2, 5, 16), torch.randn(2, 3, 5, 16)
+    sample, content, motion = (x.half().to(unet.dtype) for x in inputs)
+    if not has_gradients:
+        return unet(sample, 500, content, motion, num_conditions=2).sample
+    unet.requires_grad_().zero_grad()
+    unet.enable_gradient_checkpointing()
+    output = unet(sample, 500, content, motion, eot_index=torch.ones(2, 3, dtype=torch.long))
+    sum(x.double().square().sum() for x in (output.sample, *output.eot_attention)).backward()
+    return torch.cat([weight.grad.flatten() for weight in unet.parameters()])
+
+
+def interpret(has_gradients):
     """Run the cases, the self-test and a small UNet in the interpreter, which lacks bfloat16."""
     device, dtype = torch.device("cpu"), torch.float16
-    errors = measure_errors(device, dtype)
-    kernels = CountingKernels(device, dtype)
-    passed = not fused_kernels.run_self_test(Kernels(device, dtype)).has_failed
+    torch.set_grad_enabled(has_gradients)
+    errors = measure_errors(device, dtype, has_gradients)
+    failure = run_self_test(Kernels(device, dtype, has_gradients)).failure
     unet = torch.nn.Module.half(randomize(DemoUNet(**SMALL_UNET)))
-    sample = torch.randn(1, 4, 3, 1, 2).repeat(2, 1, 1, 1, 1)
-    content, motion = torch.randn(2, 5, 16), torch.randn(2, 3, 5, 16)
-
-    def predict(model):
-        tensors = (x.half().to(model.dtype) for x in (content, motion))
-        return model(sample.half().to(model.dtype), 500, *tensors, num_conditions=2).sample
-
-    expected = predict(copy.deepcopy(unet).double())
-    unet_errors = {"pytorch": relative_error(predict(unet), expected)}
+    expected = run_unet(copy.deepcopy(unet).double(), has_gradients)
+    unet_errors = {"pytorch": relative_error(run_unet(unet, has_gradients), expected)}
+    kernels = CountingKernels(device, dtype, has_gradients)
     with kernels.activate():
-        unet_errors["kernels"] = relative_error(predict(unet), expected)
-    found = {"cases": errors, "self_test": passed, "unet": unet_errors, "counts": kernels.counts}
+        unet_errors["kernels"] = relative_error(run_unet(unet, has_gradients), expected)
+    found = {"cases": errors, "failure": failure, "unet": unet_errors, "counts": +kernels.counts}
     return found | {"unsupported": run_unsupported_shapes(CountingKernels(device, dtype))}
 
 
@@ -151,11 +197,15 @@ def run_unsupported_shapes(kernels):
     kernels.run("short_attention", *ones(3, 1, 1, 4, 24))
     kernels.run("short_attention", *ones(3, 1, 1, 129, 64))
     kernels.run("short_attention", ones(2, 1, 4, 64), *ones(2, 1, 1, 4, 64))
+    kernels.run("linear_geglu", ones(2, 48), ones(256, 48), weight)
+    kernels.run("linear_geglu", ones(2, 64), ones(256, 64).float(), weight)
+    kernels.run("add_linear", ones(2, 24), ones(2, 64), ones(24, 64), ones(24), 1.0)
+    kernels.run("add_linear", ones(1, 256), ones(2, 64), ones(256, 64), weight, 1.0)
     assert not kernels.has_failed
     return list(+kernels.counts)
 
 
-def compile_for(capability):
+def compile_for(capability, dtypes):
     """Compile the variants of all cases, and return the shared memory of each in bytes."""
     from triton.backends.compiler import GPUTarget
     from triton.runtime import driver, jit
@@ -176,15 +226,17 @@ def compile_for(capability):
         shared[f"{self.__name__} {kernel.hash[:8]}"] = kernel.metadata.shared
 
     jit.JITFunction.run = only_compile
-    for dtype in (torch.float16, torch.bfloat16):
-        for operation, arguments in fused_kernels.make_examples(torch.device("cpu"), dtype):
-            getattr(kernels, operation.__name__)(*arguments)
+    for dtype, has_gradients in product(dtypes, (False, True)):
+        for operation, arguments in make_examples(torch.device("cpu"), dtype, has_gradients):
+            with torch.set_grad_enabled(has_gradients):
+                evaluate(getattr(kernels, operation.__name__), arguments)
     jit.JITFunction.run = run
     return shared
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "interpret":
-        print(json.dumps(interpret()))
+    if sys.argv[1] == "compile":
+        capability, *names = sys.argv[2:]
+        print(json.dumps(compile_for(int(capability), [getattr(torch, name) for name in names])))
     else:
-        print(json.dumps({name: compile_for(int(name)) for name in sys.argv[2:]}))
+        print(json.dumps(interpret(has_gradients=sys.argv[1] == "backward")))

@@ -139,7 +139,7 @@ REASONS = {
 NOT_IN_SETTINGS = {
     *("infer_dataset.csv_path", "infer_dataset.repeat_times", "out"),
     *("batch_size", "decode_chunk_size", "device", "offload", "max_memory", "compile"),
-    *("fused_kernels", "engine", "workers", "deepspeed_config"),
+    *("fused_kernels", "cuda_graphs", "engine", "workers", "deepspeed_config"),
 }
 """Options that only select which videos are generated, and where and how they are computed."""
 COLUMN_CASES = {

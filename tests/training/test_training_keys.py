@@ -214,7 +214,7 @@ NEVER_COVERED = {
 }
 NOT_FOR_UNETS = {
     **excuse("latents encode_text", "moves the encoding; see test_feature_cache.py"),
-    **excuse("encode_in_step parallel_threads", "changes only speed and memory"),
+    **excuse("encode_in_step fused_kernels parallel_threads", "changes only speed and memory"),
     **excuse("flow raft_weights", "needs torchvision and RAFT weights"),
     **excuse("preview_prompts preview_interval", "controls previews"),
     **excuse("guidance_scale guidance_interval", "is a sampling default of the exported model"),

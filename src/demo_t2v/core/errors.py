@@ -104,6 +104,17 @@ class RankError(UserError):
     """Raised with a message that names this process's rank, so the CLI does not add it."""
 
 
+class KernelError(RuntimeError):
+    """Raised when a fused kernel fails in a pass with gradients, where it has no fallback."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"The fused kernels failed ({reason.removesuffix('.')}). To train without them, append "
+            "`fused_kernels=false`. A run continues from its last checkpoint."
+        )
+        self.reason = reason
+
+
 class CommandStopped(Exception):  # noqa: N818 - not always an error
     """Raised to end a command early with exit code `code`. The message, if any, is printed."""
 

@@ -7,7 +7,6 @@ freezes everything except the values of its inputs and weights. The embeddings a
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from contextlib import nullcontext
 from typing import Any, Final
 
 import torch
@@ -17,7 +16,7 @@ from demo_t2v.core import cuda_graphs
 from demo_t2v.core.errors import is_out_of_memory, summarize_error
 from demo_t2v.core.messages import warn_once
 from demo_t2v.models.fused_kernels import find_kernels, is_compiled
-from demo_t2v.models.kernel_dispatch import Kernels, has_hooks
+from demo_t2v.models.kernel_dispatch import Kernels, activate_kernels, has_hooks
 from demo_t2v.models.ops import is_attention_backend_chosen
 from demo_t2v.models.weight_copies import WeightCopies, keep_copies
 
@@ -76,7 +75,7 @@ class PreparedUNet:
             self._may_open_graphs = False
             self._graphs = cuda_graphs.GraphCache.open(self._device)
         # The kernels do not depend on whether this call got the graphs, and so neither do results.
-        with self._kernels.activate() if suits_graph and self._kernels else nullcontext():
+        with activate_kernels(self._kernels if suits_graph else None):
             if self._graphs is None:
                 return predict(*inputs)
             try:

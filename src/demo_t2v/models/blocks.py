@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips, repeat_batch
 from demo_t2v.models.device_layers import FrameConv, use_spatial_convs
+from demo_t2v.models.kernel_dispatch import Kernels, activate_kernels
 from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve_before_bias
 from demo_t2v.models.resnet import use_fused_layers
 from demo_t2v.models.upsampling import Upsample
@@ -69,6 +70,7 @@ class ForwardContext:
     motion_strength: float | Tensor  # scalar, or (B,) per sample
     eot_index: Tensor | None  # (B,), or (B, F) with per-frame motion embeddings
     cache: StepCacheEntry | None = None
+    kernels: Kernels | None = None  # for gradient checkpointing, which recomputes in another thread
     eot_attention: list[Tensor] = field(default_factory=list)  # (B, H, W, F) per layer
 
     def count_copies(self, x: Tensor) -> int:
@@ -128,12 +130,18 @@ class Block(nn.Module):
             # The maps' graph holds the checkpoint. If the checkpoint also held the maps, any map
             # without a backward pass would leave a cycle that the garbage collector cannot see.
             inputs = replace(run, eot_attention=[])
-            x, eot_map = self._gradient_checkpointing_func(self._forward_layer, index, x, inputs)  # type: ignore[operator]
+            x, eot_map = self._gradient_checkpointing_func(self._checkpoint_layer, index, x, inputs)  # type: ignore[operator]
         else:
             x, eot_map = self._forward_layer(index, x, run)
         if eot_map is not None:
             run.eot_attention.append(eot_map)
         return x
+
+    def _checkpoint_layer(
+        self, index: int, x: Tensor, run: ForwardContext
+    ) -> tuple[Tensor, Tensor | None]:
+        with activate_kernels(run.kernels):
+            return self._forward_layer(index, x, run)
 
     def _forward_layer(
         self, index: int, x: Tensor, run: ForwardContext

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final
@@ -15,9 +15,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from demo_t2v.models import ops
-from demo_t2v.models.device_layers import attend_with_matmuls
 from demo_t2v.models.kernel_dispatch import Kernels, get_active_kernels
+from demo_t2v.models.kernel_self_test import run_self_test
 
 _WIDTH_MULTIPLE: Final = 64
 """The kernels' tile width. Other models, like the built-in ones, are too small to repay Triton's
@@ -29,10 +28,8 @@ launched it, such as one guided video of 16x32x32. Triton's launches would then 
 """
 _FAST_GENERATIONS: Final = (9, 10)
 """The major compute capabilities of those GPUs: Hopper and the data center's Blackwell."""
-_TOLERANCE: Final = 2.0
-"""The relative error that the self-test accepts, in units of the dtype's epsilon."""
 
-_tested: Final[dict[tuple[torch.device, torch.dtype], Kernels]] = {}
+_tested: Final[dict[tuple[torch.device, torch.dtype, bool], Kernels]] = {}
 _lock: Final = threading.Lock()
 _log = logging.getLogger(__name__)
 
@@ -54,19 +51,23 @@ def find_kernels(
     choice = getattr(model, "fused_kernels", False)
     if torch.compiler.is_compiling() or choice is False:
         return None
-    if not is_supported(device, dtype) or torch.is_grad_enabled():
+    has_gradients = torch.is_grad_enabled()
+    if has_gradients and not getattr(model, "trains_with_kernels", False):
         return None
-    if torch.is_autocast_enabled(device.type) or is_compiled(model):
+    if torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type):
+        dtype = torch.get_autocast_dtype(device.type)
+    if not is_supported(device, dtype) or is_compiled(model):
         return None
     if any(width % _WIDTH_MULTIPLE for width in model.config.block_out_channels):
         return None
     is_small = positions is not None and positions <= _MAX_SMALL_POSITIONS
     if choice is None and is_small and waits_for_small_passes(device):
         return None
+    key = device, dtype, has_gradients
     with _lock:
-        if (device, dtype) not in _tested:
-            _tested[device, dtype] = run_self_test(Kernels(device, dtype))
-    kernels = _tested[device, dtype]
+        if key not in _tested:
+            _tested[key] = run_self_test(Kernels(*key))
+    kernels = _tested[key]
     if kernels.failure is None:
         return kernels
     if choice:
@@ -112,49 +113,7 @@ def use_kernels(model: Any, x: Tensor, positions: int | None = None) -> Iterator
             yield x.contiguous(memory_format=torch.channels_last)
 
 
-def run_self_test(kernels: Kernels) -> Kernels:
-    """Compare each kernel with its reference in float32, and give up the kernels if one differs."""
-    tolerance = _TOLERANCE * torch.finfo(kernels.dtype).eps
-    for operation, arguments in make_examples(kernels.device, kernels.dtype):
-        with kernels.activate():
-            actual = kernels.run(operation.__name__, *arguments)
-        if kernels.has_failed:
-            break
-        # The CPU's result does not depend on TF32 or on the GPU's libraries.
-        on_cpu = [x.cpu().float() if isinstance(x, Tensor) else x for x in arguments]
-        is_attention = operation is ops.short_attention  # a chosen backend may not run on a CPU
-        expected = _join((attend_with_matmuls if is_attention else operation)(*on_cpu))
-        if not (_join(actual) - expected).norm() <= tolerance * expected.norm():
-            kernels.failure = f"{operation.__name__} gave a wrong result"
-    return kernels
-
-
 def is_compiled(model: nn.Module) -> bool:
     """Return True if `torch.compile` runs the model or its blocks."""
     is_wrapped = hasattr(model, "_orig_mod") or model._compiled_call_impl is not None
     return is_wrapped or getattr(model, "has_compiled_blocks", False)
-
-
-def make_examples(
-    device: torch.device, dtype: torch.dtype
-) -> list[tuple[Callable[..., Any], tuple[Any, ...]]]:
-    """Return each operation with arguments that compile the variants of the official model."""
-    generator = torch.Generator().manual_seed(0)  # the caller's random state must not change
-
-    def draw(*shape: int) -> Tensor:
-        values = torch.randn(shape, generator=generator, device="cpu")
-        return values.to(device, dtype)
-
-    frames, tokens, text = draw(2, 320, 7, 11), draw(2, 9, 320), (2, 2, 77, 64)
-    return [
-        (ops.group_norm, (frames, 32, draw(320), draw(320), 1e-5, draw(2, 320), True)),
-        (ops.add_layer_norm, (tokens, draw(2, 9, 320), draw(320), draw(320), 1e-5)),
-        (ops.geglu, (tokens,)),
-        (ops.add_with_bias, (frames, draw(2, 320, 7, 11), draw(320))),
-        (ops.short_attention, (draw(2, 2, 70, 64), draw(*text), draw(*text))),
-        (ops.short_attention, tuple(draw(3, 2, 2, 16, 64))),
-    ]
-
-
-def _join(result: Tensor | tuple[Tensor, ...]) -> Tensor:
-    return (torch.stack(result) if isinstance(result, tuple) else result).cpu().float()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
@@ -13,7 +13,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 import torch
 from torch import Tensor, nn
 
-from demo_t2v.core.errors import is_out_of_memory, summarize_error
+from demo_t2v.core.errors import KernelError, is_out_of_memory, summarize_error
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -27,6 +27,10 @@ class Kernels:
 
     device: torch.device
     dtype: torch.dtype
+    has_gradients: bool = False
+    """Whether autograd records the pass. A failure then raises KernelError, because a checkpointed
+    layer must be recomputed in the same way.
+    """
     failure: str | None = None
     """Why PyTorch has replaced the kernels for the rest of the process."""
 
@@ -50,14 +54,15 @@ class Kernels:
         """Return False for a tensor that is offloaded, sharded, quantized or of another dtype."""
         return (
             type(tensor) in _PLAIN_TYPES
-            and tensor.dtype == self.dtype
+            and tensor.dtype in (self.dtype, torch.float32, torch.int64)
             and tensor.device == self.device
             and tensor.numel() > 0
         )
 
     def run(self, name: str, *args: Any) -> Any:
         """Return the result of a kernel, or None if it cannot run."""
-        if not all(self.can_read(arg) for arg in args if isinstance(arg, Tensor)):
+        tensors = [arg for arg in args if isinstance(arg, Tensor)]
+        if tensors[0].dtype != self.dtype or not all(map(self.can_read, tensors)):
             return None
         try:
             return getattr(import_module("demo_t2v.kernels"), name)(*args)
@@ -65,6 +70,8 @@ class Kernels:
             if is_out_of_memory(error):
                 raise
             self.failure = summarize_error(error)
+            if self.has_gradients:
+                raise KernelError(self.failure) from error
             return None
 
 
@@ -76,7 +83,14 @@ def get_active_kernels() -> Kernels | None:
     if torch.compiler.is_compiling():
         return None
     kernels = _active.get()
-    return None if kernels is None or kernels.has_failed or torch.is_grad_enabled() else kernels
+    if kernels is None or kernels.has_gradients:
+        return kernels
+    return None if kernels.has_failed or torch.is_grad_enabled() else kernels
+
+
+def activate_kernels(kernels: Kernels | None) -> AbstractContextManager[None]:
+    """Return a context that activates `kernels`, or that does nothing for None."""
+    return nullcontext() if kernels is None else kernels.activate()
 
 
 def has_kernel(reference: Callable[P, R]) -> Callable[P, R]:

@@ -14,11 +14,18 @@ from diffusers.models.attention_dispatch import _AttentionBackendRegistry
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.models.device_layers import FrameConv, SpatialConv, scaled_dot_product_attention
+from demo_t2v.models.device_layers import (
+    FrameConv,
+    Linear,
+    SpatialConv,
+    scaled_dot_product_attention,
+)
 from demo_t2v.models.kernel_dispatch import get_active_kernels, has_hooks, has_kernel
 from demo_t2v.models.weight_copies import get_copy
 
 _PLAIN_CONVS: Final = (nn.Conv2d, SpatialConv, FrameConv)
+_POINTWISE: Final = ((1, 1), (1, 1), (0, 0), 1)
+"""The kernel size, stride, padding and groups of a convolution that is a linear layer."""
 
 
 @has_kernel
@@ -64,19 +71,68 @@ def add_with_bias(x: Tensor, update: Tensor, bias: Tensor | None, /) -> Tensor:
 
 
 @has_kernel
+def linear_geglu(x: Tensor, weight: Tensor, bias: Tensor, /) -> Tensor:
+    """Apply a linear layer and `geglu` to x (..., C). See `can_fuse`."""
+    return geglu(F.linear(x, weight, bias))
+
+
+@has_kernel
+def add_linear(
+    residual: Tensor, x: Tensor, weight: Tensor, bias: Tensor, scale: float, /
+) -> Tensor:
+    """Add `scale` times a linear layer's output for x (..., C) to `residual`. See `can_fuse`."""
+    return torch.add(residual, F.linear(x, weight, bias), alpha=scale)
+
+
+def can_fuse(layer: nn.Module) -> bool:
+    """Return True if an operation may read a linear layer's weights instead of calling the layer.
+
+    That needs active kernels without gradients, and a layer with no LoRA, hook or special weights.
+    """
+    kernels = get_active_kernels()
+    if kernels is None or kernels.has_gradients or type(layer) is not Linear or has_hooks(layer):
+        return False
+    return layer.weight.dtype == kernels.dtype and kernels.can_read(layer.weight)
+
+
+@has_kernel
 def short_attention(query: Tensor, keys: Tensor, values: Tensor, /) -> Tensor:
-    """Compute attention with the default backend. The kernel supports up to 128 keys."""
-    return scaled_dot_product_attention(query, keys, values)
+    """Compute `attention` with the default backend. The kernel supports up to 128 keys."""
+    return _attend_with_backend(query, keys, values, None)
 
 
 def attention(query: Tensor, keys: Tensor, values: Tensor, backend: str | None) -> Tensor:
-    """Attend from queries (N, heads, T, D) to keys and values (N, heads, L, D).
+    """Attend from queries (N, ..., heads, T, D) to keys and values (N, ..., heads, L, D).
 
     A backend that the user chose, in diffusers or in PyTorch, takes precedence over the kernel.
     """
     if backend is None and get_active_kernels() and not is_attention_backend_chosen():
         return short_attention(query, keys, values)
-    return scaled_dot_product_attention(query, keys, values, backend)
+    return _attend_with_backend(query, keys, values, backend)
+
+
+def _attend_with_backend(
+    query: Tensor, keys: Tensor, values: Tensor, backend: str | None
+) -> Tensor:
+    if query.ndim == 4:
+        return scaled_dot_product_attention(query, keys, values, backend)
+    sequences = query.flatten(0, -4), keys.flatten(0, -4), values.flatten(0, -4)
+    return scaled_dot_product_attention(*sequences, backend).view(query.shape)
+
+
+@has_kernel
+def attention_with_map(
+    query: Tensor, keys: Tensor, values: Tensor, token_index: Tensor, dtype: torch.dtype | None, /
+) -> tuple[Tensor, Tensor]:
+    """Return `attention` for queries (N, heads, T, D), and the map (N, T) of one key (DEMO, eq. 3).
+
+    The map holds the weights of the key `token_index` (N,), averaged over heads. If given,
+    `dtype` is that of the softmax and the map.
+    """
+    scores = query * query.shape[-1] ** -0.5 @ keys.transpose(-1, -2)
+    weights = scores.softmax(dim=-1, dtype=dtype)  # (N, heads, T, L)
+    samples = torch.arange(len(token_index), device=token_index.device)
+    return weights.to(values.dtype) @ values, weights.mean(dim=1)[samples, :, token_index]
 
 
 def is_attention_backend_chosen() -> bool:
@@ -91,19 +147,30 @@ def convolve_before_bias(conv: nn.Module, x: Tensor) -> tuple[Tensor, Tensor | N
     """Apply `conv` to x (N, C, H, W), and return the result and any bias that is still to be added.
 
     PyTorch adds the bias of a cuDNN convolution in a second pass over the output, whereas the next
-    kernel can add it for free. A layer with a LoRA, a hook or special weights runs as it is.
+    kernel can add it for free. A layer with a hook or special weights runs as it is.
     """
     kernels = get_active_kernels()
-    if kernels is None or type(conv) not in _PLAIN_CONVS or has_hooks(conv):
+    if kernels is None or has_hooks(conv):
         return conv(x), None
+    if type(conv) not in _PLAIN_CONVS:
+        own = getattr(conv, "convolve_before_bias", None)  # see `models.lora_layers`
+        return (conv(x), None) if own is None else own(x)
     assert isinstance(conv, nn.Conv2d | nn.Conv3d)
     if conv.padding_mode != "zeros" or not kernels.can_read(conv.weight):
         return conv(x), None
-    weight = conv.weight[..., 0] if isinstance(conv, FrameConv) else conv.weight
+    if (conv.kernel_size, conv.stride, conv.padding, conv.groups) == _POINTWISE:
+        return F.linear(x.movedim(1, -1), conv.weight.flatten(1), conv.bias).movedim(-1, 1), None
+    weight = conv.weight.squeeze(-1) if isinstance(conv, FrameConv) else conv.weight
     # cuDNN needs the weight in the layout of the activations.
     weight = get_copy(conv, partial(weight.contiguous, memory_format=torch.channels_last))
     y = F.conv2d(x, weight, None, conv.stride[:2], conv.padding[:2], conv.dilation[:2], conv.groups)
     return y, conv.bias
+
+
+def convolve(conv: nn.Module, x: Tensor) -> Tensor:
+    """Apply `conv` to x (N, C, H, W) as `convolve_before_bias` does, and add the bias."""
+    y, bias = convolve_before_bias(conv, x)
+    return y if bias is None else y + bias.to(y.dtype)[:, None, None]
 
 
 class GroupNorm(nn.GroupNorm):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from diffusers.models.resnet import ResnetBlock2D
 from torch import Tensor, nn
 
-from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve_before_bias
+from demo_t2v.models.kernel_dispatch import get_active_kernels
+from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve, convolve_before_bias
 
 
 class ResnetBlock(ResnetBlock2D):  # type: ignore[misc]
@@ -21,7 +22,8 @@ class ResnetBlock(ResnetBlock2D):  # type: ignore[misc]
         h, bias = convolve_before_bias(self.conv2, h)
         if self.conv_shortcut is not None:
             # DDP warns about a gradient whose strides differ from those of its weight.
-            x = self.conv_shortcut(x.contiguous() if self.training else x)
+            is_channels_first = self.training and get_active_kernels() is None
+            x = convolve(self.conv_shortcut, x.contiguous() if is_channels_first else x)
         return add_with_bias(x, h, bias)
 
 

@@ -11,8 +11,12 @@ from itertools import product
 
 import torch
 from diffusers.models.upsampling import Upsample2D
+from einops import repeat
 from torch import Tensor, nn
 from torch.nn import functional as F
+
+from demo_t2v.models.kernel_dispatch import get_active_kernels
+from demo_t2v.models.ops import convolve
 
 
 class SubpixelConv(nn.Conv2d):
@@ -67,6 +71,9 @@ class Upsample(Upsample2D):  # type: ignore[misc]
         is_plain = isinstance(self.conv, SubpixelConv) and self.conv.padding_mode == "zeros"
         if is_plain and not (output_size or torch.is_grad_enabled()):
             return self.conv(x, upsample=True)  # type: ignore[no-any-return]
+        if get_active_kernels() and not output_size:  # diffusers would leave channels-last
+            pixels = repeat(x, "n c h w -> n (h 2) (w 2) c")
+            return convolve(self.conv, pixels.movedim(-1, 1))
         return super().forward(x, output_size)  # type: ignore[no-any-return]
 
 

@@ -42,7 +42,7 @@ _NEUTRAL_KEYS: Final = {
     *("log_interval", "tensorboard", "wandb", "preview_prompts", "preview_interval"),
     *("save_ckp_interval", "keep_last", "keep_every", "max_bad_steps", "stall_timeout"),
     *("encode_in_step", "encode_text", "gradient_accumulation", "gradient_checkpointing"),
-    "train_dataset.max_bad_share",
+    *("fused_kernels", "train_dataset.max_bad_share"),
     *("guidance_scale", "guidance_interval"),
     *("lora.pretrained", *MODEL_KEYS),  # `check_sources` compares their weights
 }

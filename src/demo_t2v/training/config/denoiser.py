@@ -147,6 +147,9 @@ class DenoiserTrainConfig(TrainConfig):
     resampled.
 
     Each of several datasets gets a subfolder."""
+    fused_kernels: bool | None = None
+    """Use Triton kernels in the UNet on NVIDIA GPUs, except with FSDP or ZeRO-3. If unset,
+    automatic."""
     encode_in_step: bool = False
     """Run the VAE on each micro-batch instead of in the data loader. Not with `latents`."""
     sample_latents: bool = False
