@@ -1,5 +1,6 @@
 """Each workaround for DeepSpeed or FSDP runs against the installed version."""
 
+import atexit
 import sys
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ from torch import distributed, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from demo_t2v.core.process_group import destroy_process_group_at_exit, patch_deepspeed_barrier
 from demo_t2v.training.distributed import deepspeed_patches as patches
 from demo_t2v.training.distributed.base import remove_fsdp
 from demo_t2v.training.distributed.deepspeed import gather_fp32_weight
@@ -67,6 +69,35 @@ def accumulate(engine, gradient, is_last=True, should_step=True):
     engine.backward(engine(torch.full((1, 1), gradient, dtype=engine.module.weight.dtype)).sum())
     if is_last and should_step:
         engine.step()
+
+
+@pytest.mark.parametrize("world", [1, 2])
+def test_process_group_is_destroyed_at_exit_only_without_peers(monkeypatch, world):
+    """Destroying a group can wait for a rank that has failed."""
+    callbacks = []
+    monkeypatch.setattr(atexit, "register", callbacks.append)
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", str(world))
+    destroy_process_group_at_exit()
+    distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+    for callback in callbacks * 2:  # the caller may have destroyed the group already
+        callback()
+    if is_open := distributed.is_initialized():
+        distributed.destroy_process_group()
+    assert is_open == (world > 1)
+
+
+@pytest.mark.parametrize(("backend", "device_ids"), [("nccl", [3]), ("gloo", None)])
+def test_barrier_names_the_current_gpu(make_engine, monkeypatch, backend, device_ids):
+    from deepspeed import comm
+
+    make_engine(1)
+    patch_deepspeed_barrier()
+    monkeypatch.setattr(distributed, "barrier", barrier := Mock())
+    monkeypatch.setattr(distributed, "get_backend", lambda _=None: backend)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
+    comm.barrier()
+    assert barrier.call_args.kwargs["device_ids"] == device_ids
 
 
 @needs_deepspeed

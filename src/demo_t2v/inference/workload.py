@@ -383,7 +383,7 @@ class Workload:
         batches = batch_by_resolution(self.missing, size)
         for number in self.coordinator.iter_assigned_batches(len(batches), runner.lockstep):
             if number is None:  # the other processes need this rank's shard of the model
-                runner.denoise(batches[0])
+                runner.denoise(batches[0]).latents.cpu()  # do not exit with gathers still queued
             else:
                 yield batches[number]
 

@@ -13,6 +13,7 @@ from demo_t2v.core.devices import get_process_device, resolve_device, set_proces
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_local_rank, set_default_environment
+from demo_t2v.core.process_group import destroy_process_group_at_exit, patch_deepspeed_barrier
 from demo_t2v.models.attention import FeedForward
 from demo_t2v.pipeline import DemoPipeline
 
@@ -41,6 +42,8 @@ def _initialize(pipeline: DemoPipeline, settings: dict[str, Any]) -> bool:
     if get_local_rank() == 0:
         warn_about_build_locks()
         warn_about_deepspeed_builds(get_process_device())
+    patch_deepspeed_barrier()
+    destroy_process_group_at_exit()
     deepspeed.init_distributed(dist_backend=None, verbose=False)
     network = pipeline.unet
     sharded: bool = settings["zero_optimization"]["stage"] == 3

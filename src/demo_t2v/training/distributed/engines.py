@@ -11,6 +11,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.launch import get_local_rank, get_local_world_size, get_world_size
 from demo_t2v.core.nodes import COLLECTIVE_TIMEOUT
+from demo_t2v.core.process_group import destroy_process_group_at_exit
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.distributed.base import Engine, ShardedEngine
 from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
@@ -75,6 +76,7 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         os.environ.pop(name, None)  # the config selects the engine, not the launcher
     if config.threads:
         torch.set_num_threads(config.threads)
+    destroy_process_group_at_exit()
     if get_zero_stage(config):
         return make_deepspeed_engine(task, config)
     accelerator = Accelerator(
