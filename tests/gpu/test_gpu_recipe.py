@@ -13,8 +13,8 @@ import pytest
 
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.run_folder import RunFolder
-from helpers import reference_packages
-from helpers.gpu_commands import Shell, read_metrics
+from helpers import official_clone, reference_packages
+from helpers.gpu_commands import Shell, assert_clean_exit, read_metrics
 from helpers.program import ROOT
 from helpers.vram_estimates import RECIPE, TOLERANCE
 
@@ -39,7 +39,7 @@ torch.save(raft_small().state_dict(), get_default_weights_path())
 
 
 @pytest.fixture
-def prepare(shell: Shell, reserve, make_clone) -> Iterator:
+def prepare(shell: Shell, shared: Path, reserve) -> Iterator:
     """A function that sets up the recipe, and returns the command that runs it."""
     if shell.on_gpu:
         from torch.utils.cpp_extension import CUDA_HOME
@@ -47,19 +47,25 @@ def prepare(shell: Shell, reserve, make_clone) -> Iterator:
         if not (CUDA_HOME and shutil.which("nvcc", path=Path(CUDA_HOME, "bin"))):
             pytest.skip("DeepSpeed needs nvcc, from the CUDA toolkit, to build CPU Adam.")
 
-    def prepare(flow: str, micro_batch: int) -> tuple[str, ...]:
+    def prepare(flow: str, micro_batch: int, full_size: bool) -> tuple[str, ...]:
         if flow == "raft":
             find_torchvision(shell)
-        reserve(vram=TOLERANCE * RECIPE[flow][micro_batch], ram=RAM)
+        models = shared
+        if full_size:
+            reserve(vram=TOLERANCE * RECIPE[flow][micro_batch], ram=RAM)
+        elif shell.on_gpu:  # where the other tests share full-size models
+            models = shared / "small"
+            models.mkdir(exist_ok=True)
+            shell.environment["XDG_CACHE_HOME"] = str(models / "cache")
         shell.environment["TORCH_HOME"] = str(shell.folder / "torch")
         if shell.on_gpu:  # compile while the weights are written and converted
             build = stack.enter_context(shell.start("python", "-c", BUILD_CPU_ADAM))
             stack.callback(build.wait)  # a killed build would leave its lock behind
         if flow == "raft":
             shell.run("python", "-c", SAVE_RAFT)
-        make_clone()
-        edit_deepspeed_config(shell.folder, micro_batch if shell.on_gpu else 1)
-        size = () if shell.on_gpu else SMALL
+        official_clone.make_clone(shell.folder, models, full_size)
+        edit_deepspeed_config(shell.folder, micro_batch if full_size else 1)
+        size = () if full_size else SMALL
         return (*SCRIPT, *FLOWS[flow], *size, f"log_interval={ACCUMULATION}", "keep_last=1")
 
     with ExitStack() as stack:
@@ -96,14 +102,18 @@ def assert_trained(records: list[dict[str, float]]) -> None:
         assert 0 < abs(record["text_motion"]) <= 1, record
 
 
-def test_recipe_stops_resumes_and_exports(shell, prepare, report_peak):
-    script = prepare("raft", 4)
+@pytest.mark.parametrize("size", ["small", pytest.param("full", marks=pytest.mark.extended)])
+def test_recipe_stops_resumes_and_exports(shell, prepare, report_peak, size):
+    """The full size takes the same path, but loads and writes tens of gigabytes."""
+    if size == "full" and not shell.on_gpu:
+        pytest.skip("The full-size model needs a GPU.")
+    script = prepare("raft", 4, full_size=size == "full")
     run = shell.folder / "workspace"
     with shell.start(*script) as first:
         first.wait_until(lambda: list_updates(run))
         first.process.terminate()
         first.wait(128 + signal.SIGTERM)
-    report_peak("Recipe, raft, micro-batch 4, until stopped", first)
+    assert_clean_exit(first)
     (checkpoint,) = RunFolder(run).list_checkpoints()
     step = CheckpointState.read(checkpoint).progress.step
 
@@ -112,17 +122,23 @@ def test_recipe_stops_resumes_and_exports(shell, prepare, report_peak):
     assert [record["step"] for record in read_metrics(run)] == list(range(1, step + 2))
     assert_trained(list_updates(run))
     assert (run / "final/model_index.json").is_file()
-    report_peak("Recipe, raft, micro-batch 4, resumed and exported", second, RECIPE["raft"][4])
+    assert_clean_exit(second)
+    estimate = RECIPE["raft"][4] if size == "full" else None
+    report_peak(f"Recipe, raft, {size} size, resumed and exported", second, estimate)
 
 
-@pytest.mark.extended
+@pytest.mark.extended_on_cpu
 @pytest.mark.parametrize(
     ("flow", "micro_batch"),
-    [(flow, size) for flow in RECIPE for size in RECIPE[flow] if (flow, size) != ("raft", 4)],
+    [
+        pytest.param(flow, size, marks=() if (flow, size) == ("raft", 4) else pytest.mark.extended)
+        for flow in RECIPE
+        for size in RECIPE[flow]
+    ],
 )
 def test_recipe_needs_the_documented_vram(shell, prepare, report_peak, flow, micro_batch):
     """The run is killed after its second update, so that it writes no checkpoint."""
-    script = prepare(flow, micro_batch)
+    script = prepare(flow, micro_batch, full_size=shell.on_gpu)
     run = shell.folder / "workspace"
     if micro_batch == 2:  # the manual's advice for a 16 GB GPU
         shell.limit_vram(16)

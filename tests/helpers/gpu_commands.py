@@ -138,6 +138,12 @@ class Shell:
         return command
 
 
+def assert_clean_exit(command: Command) -> None:
+    """Assert that torch has not warned about the process group, and that no cleanup has failed."""
+    warnings = ("barrier()", "device_id", "destroy_process_group", "Exception ignored")
+    assert not [line for line in command.output.splitlines() if any(w in line for w in warnings)]
+
+
 def read_frames(folder: Path) -> NDArray[np.float32]:
     """Read the frames (N, H, W, 3), from 0 to 255, of all videos saved with `--format png`."""
     files = sorted(folder.rglob("[0-9]*.png"))
