@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.jit._script import script  # torch 2.16 no longer exports it
 
+from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.extractors.image_encoders import ClipFidExtractor
 from demo_t2v.evaluation.extractors.video_encoders import I3D
@@ -87,7 +88,16 @@ def test_decoding_that_runs_out_of_memory_is_retried(
     """The allocation really fails, and the frames are already decoded one at a time."""
     words = ("generate", "a car falls", "--model", flat_folder, "--device", device)
     words += ("--decode-batch", 1, "--format", "png")
+    denoise, calls = GuidedDenoiser.__call__, []
+
+    def count_call(*args, **options):  # unlike a hook on the UNet, this also sees a graph's replays
+        calls.append(None)
+        return denoise(*args, **options)
+
+    monkeypatch.setattr(GuidedDenoiser, "__call__", count_call)
     cli(*words, "--out", "expected")
+    expected_calls = len(calls)
+    calls.clear()
     decode = DemoPipeline.decode_latents
     sizes = [1 << 50]
 
@@ -99,6 +109,7 @@ def test_decoding_that_runs_out_of_memory_is_retried(
     monkeypatch.setattr(DemoPipeline, "decode_latents", fail_once)
     cli(*words, "--out", "retried")
     assert not sizes
+    assert len(calls) == expected_calls > 0, "The retry must reuse the latents."
     assert np.abs(read_frames(tmp_path / "retried") - read_frames(tmp_path / "expected")).max() <= 1
 
 
