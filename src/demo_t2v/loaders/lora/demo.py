@@ -80,6 +80,8 @@ def add_lora(
     require_peft()
     from peft import LoraConfig
 
+    from demo_t2v.models.lora_layers import use_fused_lora_layers
+
     if target == "motion" and (motion_encoder is None or not unet.config.motion):
         raise UserError(
             "The LoRA target `motion` requires motion transformers and a motion encoder, which "
@@ -94,6 +96,7 @@ def add_lora(
         layers = list_adaptable_layers(components[name]) if target == "network" else pattern
         config = LoraConfig(r=rank, lora_alpha=alpha or rank, target_modules=layers)  # type: ignore[arg-type]
         components[name].add_adapter(config, "default")
+        use_fused_lora_layers(components[name])
 
 
 def get_layer_ranks(
@@ -196,6 +199,8 @@ def load_lora(
     """
     from peft.utils import set_peft_model_state_dict
 
+    from demo_t2v.models.lora_layers import use_fused_lora_layers
+
     lora = DemoLora.read(source, networks["unet"], **options)
     label, tensors = lora.label, lora.tensors
     base = None if isinstance(source, Mapping) else read_base_model(Path(label))
@@ -239,6 +244,7 @@ def load_lora(
                 delete_adapter_layers(module, name)
         for module, matrices, config in adapters:
             module.add_adapter(config, name)
+            use_fused_lora_layers(module)
             set_peft_model_state_dict(module, matrices, name)
 
 
