@@ -9,6 +9,7 @@ import torch
 from peft import LoraConfig
 from torch import Tensor, nn
 
+from demo_t2v.models.lora_layers import use_fused_lora_layers
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import in_one_step, latents_of
 from helpers.tiny_pipeline import make_tiny_pipeline
@@ -46,6 +47,7 @@ def adapt(pipeline: DemoPipeline, seed: int = 0, **settings: Any) -> DemoPipelin
     settings = {"r": 2, "lora_alpha": 3, "target_modules": LAYERS} | settings
     for network in (pipeline.unet, pipeline.motion_encoder):
         network.add_adapter(LoraConfig(init_lora_weights=False, **settings), "default")
+    use_fused_lora_layers(pipeline.motion_encoder)  # so that it rounds as a loaded LoRA does
     return pipeline
 
 

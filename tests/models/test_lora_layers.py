@@ -101,8 +101,9 @@ def test_base_product_uses_the_library_that_suits_the_cpu(cpu, monkeypatch):
     with Operations() as operations:
         actual = run(layer, x)
     torch.testing.assert_close(actual, run(reference, x))
-    uses_onednn = any(name == "convolution" for name, _ in operations.results)
-    assert uses_onednn == (cpu == "AMD EPYC" and device_layers.has_onednn())
+    uses_onednn = cpu == "AMD EPYC" and device_layers.has_onednn()
+    convolutions = [name for name, _ in operations.results].count("convolution")
+    assert convolutions == (2 if uses_onednn else 0)  # the forward and the backward pass
 
 
 @pytest.mark.parametrize("kind", ["linear", "frames"])

@@ -157,6 +157,14 @@ def _backpropagate_up(dy: Tensor, low: Tensor, up: Tensor, scale: float) -> tupl
     return dlow, torch.addmm(up, dy.t(), low, beta=0, alpha=scale)
 
 
+def _backpropagate_base(dy: Tensor, weight: Tensor, base: nn.Module) -> Tensor:
+    """Return `dy W`, with oneDNN if the layer's forward pass in float32 uses it."""
+    if dy.dtype is torch.float32 and isinstance(base, Linear) and base._prefers_conv(dy):
+        positions = dy[None, None].permute(0, 3, 1, 2)
+        return _as_rows(F.conv_transpose2d(positions, weight[:, :, None, None], dilation=2))
+    return torch.mm(dy, weight)
+
+
 class _LinearWithUpdate(torch.autograd.Function):
     """Run `_project` as a single autograd node. Autograd casts the gradients that it returns."""
 
@@ -165,7 +173,7 @@ class _LinearWithUpdate(torch.autograd.Function):
         y, *saved = _project(x, down, up, scale, base)
         ctx.save_for_backward(*saved)
         # Gradient checkpointing runs hooks for each saved tensor, which a frozen weight can skip.
-        ctx.weight, ctx.scale = base._parameters["weight"], scale
+        ctx.weight, ctx.scale, ctx.base = base._parameters["weight"], scale, base
         return y.detach()  # autograd would forbid changing a view in place
 
     @staticmethod
@@ -176,7 +184,7 @@ class _LinearWithUpdate(torch.autograd.Function):
         dlow, dup = _backpropagate_up(dy_rows, low, up, ctx.scale)
         dx = None
         if ctx.needs_input_grad[0]:
-            dx = torch.mm(dy_rows, _cast(ctx.weight, dy.dtype))
+            dx = _backpropagate_base(dy_rows, _cast(ctx.weight, dy.dtype), ctx.base)
             dx = dx.addmm_(dlow, _cast(down, dx.dtype)).view(*dy.shape[:-1], dx.shape[1])
         return dx, torch.mm(dlow.t(), rows), dup, None, None
 
