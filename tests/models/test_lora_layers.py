@@ -170,6 +170,8 @@ def test_each_call_reads_the_state_of_peft(kind):
         change(layer)
         change(reference)
         torch.testing.assert_close(run(layer, x), run(reference, x))
+        with torch.no_grad():
+            torch.testing.assert_close(layer(x), reference(x))
 
 
 class Quantized(torch.Tensor):

@@ -3,7 +3,7 @@
 peft casts the input to the dtype of the LoRA's weights, and writes the update, its scaled copy and
 the sum as three full-size tensors. These subclasses cast the small matrices instead, and accumulate
 the update in the base layer's output. peft still owns the weights and all state, and its own code
-runs whenever `_find_plain_lora` finds no LoRA.
+runs whenever `_list_plain_loras` returns an empty list.
 
 This module imports peft, which is optional, so import it only when a LoRA is added.
 """
@@ -25,18 +25,25 @@ from demo_t2v.models.kernel_dispatch import has_hooks
 _PLAIN_LAYERS: Final = frozenset({nn.Linear, Linear, nn.Conv2d, SpatialConv, FrameConv})
 _PLAIN_TENSORS: Final = (nn.Parameter, Tensor)
 
+_Lora = tuple[Tensor, Tensor, float]
+"""The matrices A (down) and B (up), and the scale."""
+
 
 class LoraLinear(peft_layers.Linear):
     """A linear layer with a LoRA."""
 
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         """Project x from (..., C) to (..., C')."""
-        lora = None if args or kwargs else _find_plain_lora(self)
-        if lora is None:
-            return super().forward(x, *args, **kwargs)
-        if torch.is_grad_enabled():
-            return _LinearWithUpdate.apply(x, *lora)  # type: ignore[no-any-return,no-untyped-call]
-        return _project(x, *lora)[0]
+        loras = [] if args or kwargs else _list_plain_loras(self)
+        base = self._modules["base_layer"]
+        if loras and not torch.is_grad_enabled():
+            rows, y = _project_base(x, base)
+            for lora in loras:
+                _add_linear_update(y, rows, *lora)
+            return y.view(*x.shape[:-1], y.shape[1])
+        if len(loras) == 1:
+            return _LinearWithUpdate.apply(x, *loras[0], base)  # type: ignore[no-any-return,no-untyped-call]
+        return super().forward(x, *args, **kwargs)
 
 
 class _LoraConv(peft_layers._ConvNd):
@@ -56,16 +63,18 @@ class _LoraConv(peft_layers._ConvNd):
         return (self(x), None) if result is None else result
 
     def _convolve(self, x: Tensor) -> tuple[Tensor, Tensor | None] | None:
-        lora = _find_plain_lora(self)
-        if lora is None or not x.is_contiguous(memory_format=torch.channels_last):
+        is_channels_last = x.is_contiguous(memory_format=torch.channels_last)
+        if not is_channels_last or not (loras := _list_plain_loras(self)):
             return None
-        down, up, scale, base = lora
-        x = _autocast(x)  # once for both convolutions
+        base: Any = self._modules["base_layer"]
+        x = _autocast(x)  # once for all convolutions
         y, bias = ops.convolve_before_bias(base, x)
         y = y.contiguous(memory_format=torch.channels_last)
-        if torch.is_grad_enabled():
-            return _AddConvUpdate.apply(y, x, down, up, scale, base), bias  # type: ignore[no-untyped-call]
-        _add_conv_update(y, x, down, up, scale, base)
+        for lora in loras:
+            if torch.is_grad_enabled():
+                y = _AddConvUpdate.apply(y, x, *lora, base)  # type: ignore[no-untyped-call]
+            else:
+                _add_conv_update(y, x, *lora, base)
         return y, bias
 
 
@@ -91,30 +100,37 @@ def use_fused_lora_layers(model: nn.Module) -> None:
             module.__class__ = replacement
 
 
-def _find_plain_lora(layer: Any) -> tuple[Tensor, Tensor, float, Any] | None:
-    """Return A, B, the scale and the base layer, or None if the layer needs peft's own code.
+def _list_plain_loras(layer: Any) -> list[_Lora]:
+    """List the active LoRAs of a layer, or none if the layer needs peft's own code.
 
     This function runs in every call of every layer, so it avoids the slow `Module.__getattr__`.
     """
     if torch.compiler.is_compiling() or layer.disable_adapters or layer.merged:
-        return None
+        return []
     children = layer._modules
-    downs = children["lora_A"]._modules
-    names = [name for name in layer.active_adapters if name in downs]
-    if len(names) != 1 or (name := names[0]) in layer.lora_variant:  # such as DoRA
-        return None
-    base, down, up = children["base_layer"], downs[name], children["lora_B"]._modules[name]
-    if not (_is_plain(base) and _is_plain(down) and _is_plain(up)):
-        return None
-    has_dropout = type(children["lora_dropout"]._modules[name]) is not nn.Identity
-    scale = layer.scaling[name]  # a tensor if the layer is prepared for hotswapping
-    if has_dropout or up._parameters["bias"] is not None or isinstance(scale, Tensor):
-        return None
-    if torch.is_grad_enabled():
-        for weight in base._parameters.values():
-            if weight is not None and weight.requires_grad:
-                return None
-    return down._parameters["weight"], up._parameters["weight"], scale, base
+    base, downs = children["base_layer"], children["lora_A"]._modules
+    if not _is_plain(base) or (torch.is_grad_enabled() and _is_trainable(base)):
+        return []
+    loras = []
+    for name in layer.active_adapters:
+        if name not in downs:
+            continue
+        down, up, scale = downs[name], children["lora_B"]._modules[name], layer.scaling[name]
+        if (
+            name in layer.lora_variant  # such as DoRA
+            or type(children["lora_dropout"]._modules[name]) is not nn.Identity
+            or not (_is_plain(down) and _is_plain(up))
+            or up._parameters["bias"] is not None
+            or isinstance(scale, Tensor)  # for hotswapping; reading it would wait for the GPU
+        ):
+            return []
+        loras.append((down._parameters["weight"], up._parameters["weight"], scale))
+    return loras
+
+
+def _is_trainable(layer: Any) -> bool:
+    weight, bias = layer._parameters["weight"], layer._parameters["bias"]
+    return bool(weight.requires_grad or (bias is not None and bias.requires_grad))
 
 
 def _is_plain(layer: nn.Module) -> bool:
@@ -138,17 +154,22 @@ def _cast(x: Tensor, dtype: torch.dtype) -> Tensor:
     return x if x.dtype is dtype else x.to(dtype)  # `to` takes a microsecond to do nothing
 
 
-def _project(x: Tensor, down: Tensor, up: Tensor, scale: float, base: Any) -> tuple[Tensor, ...]:
-    """Return `base(x) + scale * x A' B'`, followed by the tensors that its gradients need."""
-    rows = _autocast(x).reshape(-1, base.in_features)
-    down, up = _cast(down, rows.dtype), _cast(up, rows.dtype)
+def _project_base(x: Tensor, base: Any) -> tuple[Tensor, Tensor]:
+    """Return x (..., C) as rows (N, C) in the compute dtype, and the base layer's output."""
+    rows = _autocast(x).reshape(-1, x.shape[-1])
     if rows.is_cpu:  # where the layer chooses between MKL and oneDNN
-        y = base.forward(rows)
-    else:
-        y = F.linear(rows, base._parameters["weight"], base._parameters["bias"])
-    low = F.linear(rows, down)
+        return rows, base.forward(rows)
+    return rows, F.linear(rows, base._parameters["weight"], base._parameters["bias"])
+
+
+def _add_linear_update(
+    y: Tensor, x: Tensor, down: Tensor, up: Tensor, scale: float
+) -> tuple[Tensor, ...]:
+    """Add `scale * x A' B'` to y (N, C'), and return the tensors that its gradients need."""
+    down, up = _cast(down, x.dtype), _cast(up, x.dtype)
+    low = F.linear(x, down)
     y.addmm_(low, up.t(), alpha=scale)
-    return y.view(*x.shape[:-1], base.out_features), rows, low, down, up
+    return low, down, up
 
 
 def _backpropagate_up(dy: Tensor, low: Tensor, up: Tensor, scale: float) -> tuple[Tensor, Tensor]:
@@ -166,15 +187,16 @@ def _backpropagate_base(dy: Tensor, weight: Tensor, base: nn.Module) -> Tensor:
 
 
 class _LinearWithUpdate(torch.autograd.Function):
-    """Run `_project` as a single autograd node. Autograd casts the gradients that it returns."""
+    """A frozen layer and one LoRA as a single autograd node. Autograd casts its gradients."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, down: Tensor, up: Tensor, scale: float, base: Any) -> Tensor:
-        y, *saved = _project(x, down, up, scale, base)
-        ctx.save_for_backward(*saved)
+        rows, y = _project_base(x, base)
+        ctx.save_for_backward(rows, *_add_linear_update(y, rows, down, up, scale))
         # Gradient checkpointing runs hooks for each saved tensor, which a frozen weight can skip.
         ctx.weight, ctx.scale, ctx.base = base._parameters["weight"], scale, base
-        return y.detach()  # autograd would forbid changing a view in place
+        # Without `detach`, autograd would forbid changing this view in place.
+        return y.view(*x.shape[:-1], y.shape[1]).detach()
 
     @staticmethod
     @once_differentiable
