@@ -30,9 +30,9 @@ def test_conflicting_options_are_refused(options: dict[str, Any], message: str) 
     [
         ({}, set()),
         ({"max_memory": "8GB", "lora": "style"}, set()),
-        ({"offload": "model"}, {"automatic_plan"}),
-        ({"compile": True}, {"automatic_plan", "lora_swap", "fused_kernels"}),
-        (DEEPSPEED, {"automatic_plan", "model_reuse"}),
+        ({"offload": "model"}, {"automatic_plan", "cuda_graphs"}),
+        ({"compile": True}, {"automatic_plan", "lora_swap", "fused_kernels", "cuda_graphs"}),
+        (DEEPSPEED, {"automatic_plan", "model_reuse", "cuda_graphs"}),
     ],
 )
 def test_options_turn_off_the_features_that_they_exclude(

@@ -10,6 +10,7 @@ import gc
 import os
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from importlib.util import find_spec
@@ -24,6 +25,7 @@ from helpers.gpu_probe.probe import CONTEXT_GIB, with_traceback
 from helpers.vram_estimates import TOLERANCE
 
 if TYPE_CHECKING:
+    from demo_t2v.pipeline import DemoPipeline
     from helpers.gpu_commands import Command, Shell
 
 LONGEST_FIRST = (
@@ -33,7 +35,9 @@ LONGEST_FIRST = (
     "test_gpu_wan_memory.py",
     "test_gpu_readme.py",
     "test_gpu_backbones.py",
+    "test_kernel_gradients.py",
     "test_fused_kernels.py",
+    "test_cuda_graphs.py",
 )
 
 
@@ -106,6 +110,30 @@ def _release_gpu() -> Iterator[None]:
         raise
     gc.collect()
     torch.cuda.empty_cache()
+
+
+@pytest.fixture
+def seen(device: str, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Counts the kernels that ran, and the graphs that were captured and replayed."""
+    from helpers.kernel_pipelines import count_calls
+
+    return count_calls(device, monkeypatch)
+
+
+@pytest.fixture
+def pipe(device: str, seen: Counter[str]) -> DemoPipeline:
+    """A small pipeline that uses the fused kernels, which have passed their self-test."""
+    import torch
+
+    from demo_t2v.models.fused_kernels import find_kernels
+    from helpers.kernel_pipelines import make_pipeline
+
+    pipeline = make_pipeline(device)
+    pipeline.enable_fused_kernels()
+    with torch.no_grad():
+        assert find_kernels(pipeline.unet, pipeline.device, pipeline.dtype)
+    seen.clear()
+    return pipeline
 
 
 @pytest.fixture

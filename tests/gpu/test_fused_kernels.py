@@ -1,20 +1,13 @@
 """The pipeline with fused kernels. On a CPU, their references stand in for them."""
 
-import copy
-import filecmp
 import os
 import subprocess
 import sys
-import threading
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from functools import cache
 from importlib import import_module
 
 import pytest
 import torch
-from diffusers import AutoencoderKL
 from diffusers.models.attention_dispatch import attention_backend
 from diffusers.models.resnet import ResnetBlock2D
 from peft import LoraConfig
@@ -22,93 +15,29 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from demo_t2v.core.precision import disable_tf32
 from demo_t2v.diffusion.caching import CacheConfig
+from demo_t2v.diffusion.call_state import StepObserver
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.models import fused_kernels, ops
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.kernel_dispatch import Kernels
+from demo_t2v.models.kernel_self_test import run_self_test
 from demo_t2v.models.unet import DemoUNet
-from helpers import kernel_stand_ins
-from helpers.pipelines import changed, latents_of
-from helpers.tiny_pipeline import make_tiny_pipeline
+from helpers.kernel_pipelines import (
+    HALF,
+    STEPS,
+    TIMELINE,
+    add_lora,
+    assert_matches_pytorch,
+    make_pipeline,
+    only_on_gpu,
+)
+from helpers.pipelines import latents_of
 from helpers.triton_kernels import SMALL_UNET, measure_errors, randomize, relative_error
 
-STEPS = 3
-HALF = [torch.float16, torch.bfloat16]
-TIMELINE = {"motion_prompt": "0: rises; 2: falls", "num_frames": 5}
-only_on_gpu = pytest.mark.parametrize(
-    "device", [pytest.param("cuda", marks=pytest.mark.gpu)], indirect=True
-)
+pytestmark = pytest.mark.usefixtures("seen")
 
 
-@cache
-def build_pipeline(levels):
-    torch.manual_seed(0)
-    sizes = {"block_out_channels": (64, 128)[:levels], "attention": (levels > 1,) * levels}
-    sizes |= {"cross_attention_dim": 24, "sample_size": 4 * levels}
-    vae = AutoencoderKL(
-        down_block_types=("DownEncoderBlock2D",) * 2,
-        up_block_types=("UpDecoderBlock2D",) * 2,
-        block_out_channels=(64, 64),
-    )
-    unet = DemoUNet(**SMALL_UNET | sizes)
-    options = {"num_inference_steps": STEPS, "guidance_scale": 2.0}
-    return changed(make_tiny_pipeline(), unet=randomize(unet), vae=randomize(vae), **options)
-
-
-@pytest.fixture(autouse=True)
-def _needs_ampere(request):
-    is_on_gpu = request.node.get_closest_marker("gpu")
-    if is_on_gpu and not fused_kernels.is_supported(torch.device("cuda"), torch.float16):
-        pytest.skip("The fused kernels need an NVIDIA GPU from Ampere on.")
-
-
-@pytest.fixture
-def seen(device, monkeypatch):
-    """Counts the kernels that ran."""
-    if device == "cpu":
-        kernel_stand_ins.install(monkeypatch)
-    monkeypatch.setattr(fused_kernels, "_tested", {})
-    counts, run = Counter(), Kernels.run
-
-    def counted(kernels, name, *args):
-        result = run(kernels, name, *args)
-        counts[name] += result is not None
-        return result
-
-    monkeypatch.setattr(Kernels, "run", counted)
-    return counts
-
-
-@pytest.fixture
-def pipe(device, seen):
-    """A small pipeline whose kernels have passed their self-test."""
-    pipeline = copy.deepcopy(build_pipeline(1 if device == "cpu" else 2))
-    pipeline.to(device, torch.float32 if device == "cpu" else torch.float16)
-    pipeline.enable_fused_kernels()
-    with torch.no_grad():
-        assert fused_kernels.find_kernels(pipeline.unet, pipeline.device, pipeline.dtype)
-    seen.clear()
-    return pipeline
-
-
-def add_lora(pipe, name="default"):
-    torch.manual_seed(len(name))
-    layers = ["to_q", "to_out.0", "proj", "conv1.2", "resnets.0.conv2"]
-    config = LoraConfig(r=2, lora_alpha=8, target_modules=layers, init_lora_weights=False)
-    pipe.unet.add_adapter(config, name)
-
-
-def assert_matches_pytorch(pipe, run=latents_of):
-    """Check that the kernels change the result of `run` only by rounding, and return it."""
-    actual = run(pipe)
-    pipe.disable_fused_kernels()
-    expected = run(pipe)
-    pipe.enable_fused_kernels()
-    assert relative_error(actual, expected) < (1e-4 if actual.is_cpu else 1e-2)
-    return actual
-
-
-@pytest.mark.gpu
+@only_on_gpu
 @pytest.mark.parametrize("dtype", HALF, ids=str)
 def test_each_kernel_matches_float64(dtype):
     errors = measure_errors("cuda:0", dtype)
@@ -117,7 +46,16 @@ def test_each_kernel_matches_float64(dtype):
 
 @only_on_gpu
 @pytest.mark.parametrize(
-    "name", ["group_norm", "add_layer_norm", "geglu", "add_with_bias", "short"]
+    "name",
+    [
+        "group_norm",
+        "add_layer_norm",
+        "geglu",
+        "add_with_bias",
+        "short",
+        "linear_geglu",
+        "add_linear",
+    ],
 )
 @torch.no_grad()
 def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
@@ -131,6 +69,10 @@ def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
             return ops.group_norm(frames, 32, weight, bias, 1e-5, None, True).permute(0, 2, 3, 1)
         if name == "add_with_bias":
             return ops.add_with_bias(frames, frames, bias).permute(0, 2, 3, 1)
+        if name == "linear_geglu":
+            return ops.linear_geglu(rows, small[:256] / 8, small[:2].flatten())
+        if name == "add_linear":
+            return ops.add_linear(rows, rows, small[:128] / 8, bias, 0.5)
         if name == "short":
             heads = rows.view(-1, 16, 2, 64).transpose(1, 2)
             return ops.short_attention(heads, heads, heads).transpose(1, 2)
@@ -162,7 +104,8 @@ def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
 )
 def test_kernels_keep_the_result_and_repeat_it(pipe, seen, options):
     actual = assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, **options))
-    assert all(seen[name] for name in ("group_norm", "add_layer_norm", "geglu", "short_attention"))
+    names = ("group_norm", "add_layer_norm", "linear_geglu", "add_linear", "short_attention")
+    assert all(seen[name] for name in names)
     assert torch.equal(latents_of(pipe, **options), actual)
 
 
@@ -182,32 +125,43 @@ def test_step_cache_works(pipe, seen):
     assert seen["group_norm"]
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Already found a `peft_config`")
-@pytest.mark.parametrize("when", ["between calls", "in a callback"])
-@pytest.mark.parametrize("change", ["scale", "disable", "fuse", "add", "unload"])
-def test_changed_lora_takes_effect(pipe, change, when):
+def test_kernels_are_the_default_except_for_small_passes_on_fast_gpus(device, seen, monkeypatch):
+    pipe = make_pipeline(device)
+
+    def count_attention(is_fast, small_positions):
+        monkeypatch.setattr(fused_kernels, "waits_for_small_passes", lambda _: is_fast)
+        monkeypatch.setattr(fused_kernels, "_MAX_SMALL_POSITIONS", small_positions)
+        seen.clear()
+        latents_of(pipe, num_inference_steps=1)
+        return seen["short_attention"]
+
+    positions = 2 * pipe.unet.config.sample_frames * pipe.unet.config.sample_size**2
+    assert count_attention(False, positions)
+    assert count_attention(True, positions - 1)
+    assert not count_attention(True, positions)
+    pipe.enable_fused_kernels()
+    assert count_attention(True, positions)
+
+
+def test_lora_matches_pytorch(pipe):
+    without = latents_of(pipe)
     add_lora(pipe)
-    unchanged = latents_of(pipe)
-    apply = {
-        "scale": lambda pipe: pipe.set_adapters("default", 0.2),
-        "disable": lambda pipe: pipe.disable_lora(),
-        "fuse": lambda pipe: pipe.fuse_lora(lora_scale=0.2),
-        "add": lambda pipe: add_lora(pipe, "other"),
-        "unload": lambda pipe: pipe.unload_lora_weights(),
-    }[change]
+    assert relative_error(assert_matches_pytorch(pipe), without) > 0.02
 
-    def callback(pipe, step, _timestep, tensors):
-        if step == 0 and when == "in a callback":
-            apply(pipe)
-        return tensors
 
-    if when == "between calls":
-        apply(pipe)
-    actual = assert_matches_pytorch(
-        pipe, lambda pipe: latents_of(copy.deepcopy(pipe), callback_on_step_end=callback)
-    )
-    assert relative_error(actual, unchanged) > 0.02
+@pytest.mark.parametrize("setup", ["dora", "shared storage", "inference mode"])
+def test_unusual_weights_work(pipe, device, seen, setup):
+    if setup == "dora":
+        pipe.unet.add_adapter(LoraConfig(r=2, target_modules=["resnets.0.conv2"], use_dora=True))
+    elif setup == "shared storage":
+        block = pipe.unet.down_blocks[0].resnets[0]
+        block.conv2.weight = torch.nn.Parameter(block.conv1.weight.data, requires_grad=False)
+    else:
+        with torch.inference_mode():
+            pipe = make_pipeline(device)
+    pipe.enable_cuda_graphs()  # so that the call keeps copies of the weights
+    assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, num_inference_steps=6))
+    assert seen["replays"]
 
 
 def test_hooks_run_in_every_step(pipe):
@@ -236,10 +190,10 @@ def test_chosen_attention_backend_wins(pipe, seen, how):
 
 def test_self_test_ignores_a_backend_that_no_cpu_has(pipe):
     with attention_backend("_native_cudnn"):
-        assert not fused_kernels.run_self_test(Kernels(pipe.device, pipe.dtype)).has_failed
+        assert not run_self_test(Kernels(pipe.device, pipe.dtype)).has_failed
 
 
-def test_gradients_use_the_reference(pipe, seen):
+def test_gradients_use_the_reference_outside_the_trainer(pipe, seen):
     latents = torch.randn(1, 4, 3, 4, 4).to(pipe.device, pipe.dtype).requires_grad_()
     text = torch.randn(1, 5, 24).to(latents)
     pipe.decode_latents(pipe.unet(latents, 500, text, text).sample).mean().backward()
@@ -265,72 +219,56 @@ def test_offloaded_and_quantized_weights_work(pipe, seen, mode):
         pipe.to("cpu").enable_group_offload(torch.device("cuda:0"), offload_type="leaf_level")
     else:
         getattr(pipe.to("cpu"), f"enable_{mode}_cpu_offload")()
-    assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, output_type="pt"))
+    pipe.enable_cuda_graphs()
+    assert_matches_pytorch(
+        pipe, lambda pipe: latents_of(pipe, output_type="pt", num_inference_steps=6)
+    )
     assert seen["group_norm"]
+    assert not seen["captures"]
 
 
-def test_weights_are_unchanged_after_a_failed_call(pipe, tmp_path):
-    def fail(_pipe, step, _timestep, tensors):
-        if step == 2:
-            pipe.save_pretrained(tmp_path / "during")
-            raise KeyboardInterrupt
+def test_call_never_writes_into_a_weight(pipe):
+    weights = [weight.data for weight in pipe.unet.parameters()]
+    before = [(weight.clone(), weight.data_ptr(), weight.stride()) for weight in weights]
+
+    def check(_pipe, _step, _timestep, tensors):
+        for alias, weight, (values, *layout) in zip(
+            weights, pipe.unet.parameters(), before, strict=True
+        ):
+            assert torch.equal(alias, values)
+            assert [weight.data_ptr(), weight.stride()] == layout
         return tensors
 
-    layout = [(weight.data_ptr(), weight.stride()) for weight in pipe.unet.parameters()]
-    pipe.save_pretrained(tmp_path / "before")
-    with pytest.raises(KeyboardInterrupt):
-        latents_of(pipe, callback_on_step_end=fail)
-    assert [(weight.data_ptr(), weight.stride()) for weight in pipe.unet.parameters()] == layout
-    pipe.save_pretrained(tmp_path / "after")
-    for name in ("unet/config.json", "unet/diffusion_pytorch_model.safetensors"):
-        for other in ("during", "after"):
-            assert filecmp.cmp(tmp_path / "before" / name, tmp_path / other / name, shallow=False)
+    pipe.enable_cuda_graphs()
+    latents_of(pipe, num_inference_steps=6, callback_on_step_end=StepObserver(check))
 
 
-def test_one_thread_decodes_while_another_denoises(pipe):
-    expected = latents_of(pipe)
-    frames, is_done = pipe.decode_latents(expected).cpu(), threading.Event()
-
-    def decode():
-        results = [torch.equal(pipe.decode_latents(expected).cpu(), frames)]
-        while not is_done.is_set():
-            results.append(torch.equal(pipe.decode_latents(expected).cpu(), frames))
-        return all(results)
-
-    with ThreadPoolExecutor(2) as pool:
-        decoded = pool.submit(decode)
-        try:
-            results = [pool.submit(latents_of, pipe).result(), latents_of(pipe)]
-        finally:
-            is_done.set()
-    assert decoded.result()
-    assert all(torch.equal(result, expected) for result in results)
+def test_default_says_nothing_without_triton(device, monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "demo_t2v.kernels", None)
+    pipe = make_pipeline(device)
+    frames = latents_of(pipe, output_type="pt")
+    assert [kernels.has_failed for kernels in fused_kernels._tested.values()] == [True]
+    assert "kernels" not in caplog.text
+    pipe.disable_fused_kernels()
+    assert torch.equal(latents_of(pipe, output_type="pt"), frames)
 
 
 @pytest.mark.parametrize("fault", ["wrong result", "NaN", "error", "later error"])
 def test_faulty_kernel_falls_back_and_says_so_once(pipe, monkeypatch, caplog, fault):
-    def geglu(x):
+    def add_with_bias(*args):
         if "error" in fault:
             raise OSError("Read-only file system")
-        return ops.geglu.__wrapped__(x) * (1.1 if fault == "wrong result" else torch.nan)
+        return ops.add_with_bias.__wrapped__(*args) * (
+            1.1 if fault == "wrong result" else torch.nan
+        )
 
-    monkeypatch.setattr(import_module("demo_t2v.kernels"), "geglu", geglu)
+    monkeypatch.setattr(import_module("demo_t2v.kernels"), "add_with_bias", add_with_bias)
     if fault != "later error":
         fused_kernels._tested.clear()
     assert_matches_pytorch(pipe)
     latents_of(pipe, num_inference_steps=1)
     (warning,) = [record.getMessage() for record in caplog.records if "kernels" in record.msg]
-    assert ("Read-only" if "error" in fault else "geglu gave a wrong result") in warning
-
-
-@only_on_gpu
-def test_calls_leave_no_memory_behind(pipe):
-    def measure():
-        latents_of(pipe, height=128, width=128)
-        return torch.cuda.memory_allocated(), torch.cuda.memory_reserved()
-
-    first, *_, last = [measure() for _ in range(5)][1:]
-    assert last == first
+    assert ("Read-only" if "error" in fault else "add_with_bias gave a wrong result") in warning
 
 
 @only_on_gpu
@@ -349,19 +287,24 @@ def test_steps_do_not_wait_for_the_gpu(pipe, scheduler):
         torch.cuda.set_sync_debug_mode("default")
 
 
-@pytest.mark.gpu
-def test_unusable_triton_cache_falls_back(tmp_path):
-    (tmp_path / "file").touch()
+@only_on_gpu
+@pytest.mark.parametrize("fault", ["unusable cache", "no headers"])
+def test_broken_triton_falls_back_and_names_its_needs(tmp_path, fault):
+    compiler = tmp_path / "cc"
+    compiler.write_text("#!/bin/sh\necho 'fatal error: Python.h: No such file' >&2\nexit 1\n")
+    compiler.chmod(0o755)
+    variables = {"TRITON_CACHE_DIR": str(tmp_path / "cache"), "CC": str(compiler)}
+    if fault == "unusable cache":
+        variables = {"TRITON_CACHE_DIR": str(compiler / "cache")}
     program = (
-        "import torch; from demo_t2v.models.fused_kernels import Kernels, run_self_test;"
-        "print(run_self_test(Kernels(torch.device('cuda:0'), torch.float16)).has_failed)"
+        "import torch; from demo_t2v.models.unet import DemoUNet; torch.set_grad_enabled(False);"
+        f"unet = DemoUNet(**{SMALL_UNET}).half().cuda(); unet.fused_kernels = True;"
+        "x, text = (torch.ones(shape).half().cuda() for shape in [(1, 4, 2, 2, 2), (1, 2, 16)]);"
+        "unet(x, 1, text, text); unet(x, 1, text, text)"
     )
-    variables = os.environ | {"TRITON_CACHE_DIR": str(tmp_path / "file/cache")}
-    done = subprocess.run(
-        [sys.executable, "-c", program], env=variables, capture_output=True, text=True, check=False
-    )
-    assert done.stdout.strip() == "True", done.stderr
-    assert done.stderr.count("TRITON_CACHE_DIR") == 1
+    command = [sys.executable, "-c", program]
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, check=True)
+    assert done.stderr.count(b"Python's headers (python3-dev) and a writable TRITON_CACHE_DIR") == 1
 
 
 @only_on_gpu

@@ -39,6 +39,7 @@ def test_lora_trains_within_the_documented_vram(
         (clips / f"{number}.txt").write_text(f"horse number {number} gallops", "utf-8")
     shell.limit_vram(gib)
     overrides = ("log_interval=1", "warmup_steps=0", "num_inference_steps=2")
+    overrides += ("fused_kernels=true",)  # as on a GPU of that size, but not on Hopper
     if not shell.on_gpu:
         overrides += (*SMALL, "preview_prompts=[]")
     train = ("train", "--clips", "clips", "--model", "models/demo", "--name", "horses")
@@ -54,3 +55,4 @@ def test_lora_trains_within_the_documented_vram(
     if shell.on_gpu:
         config = yaml.safe_load((shell.folder / "runs/horses.yaml").read_text("utf-8"))
         assert (config["batch_size"], config["num_frames"]) == (batch_size, frames)
+        assert command.peak.backward_kernels > 1000

@@ -30,6 +30,10 @@ class Peak:
     reserved: float
     allocated: float
     ram: float
+    kernels: int
+    """The process's calls of fused kernels without gradients, including a few of the self-test."""
+    backward_kernels: int
+    replays: int
 
 
 class Command:

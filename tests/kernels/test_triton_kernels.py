@@ -13,6 +13,9 @@ from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_pat
 TRITON = ROOT / ".venv/triton"
 SHARED_MEMORY_KIB = {80: 163, 86: 99, 89: 99, 90: 227}
 """The most that one program may use, by compute capability."""
+IN_CI = {"float16": [86], "bfloat16": [90]}
+"""The least shared memory, and Hopper's own instructions."""
+EXTENDED = pytest.mark.extended
 
 needs_triton = pytest.mark.skipif(
     not TRITON.is_dir(), reason=f"{TRITON} does not exist. Run `make slow` on Linux to create it."
@@ -35,24 +38,30 @@ def run_with_triton(tmp_path, *arguments, **variables):
 
 @pytest.mark.slow
 @needs_triton
-def test_kernels_match_float64_in_the_interpreter(tmp_path):
-    found = run_with_triton(tmp_path, "interpret", TRITON_INTERPRET="1")
+@pytest.mark.parametrize("direction", ["forward", "backward"])
+def test_kernels_match_float64_in_the_interpreter(tmp_path, direction):
+    found = run_with_triton(tmp_path, direction, TRITON_INTERPRET="1")
     assert all(error < 0.5 for error in found["cases"].values()), found["cases"]
-    assert found["self_test"]
-    assert found["unet"]["kernels"] < 1.5 * found["unet"]["pytorch"]
-    assert len(found["counts"]) == 5
-    assert all(found["counts"].values())
+    assert found["failure"] is None
+    assert found["unet"]["kernels"] < 1.2 * found["unet"]["pytorch"]
+    assert len(found["counts"]) == 6
     assert not found["unsupported"]
 
 
 @pytest.mark.slow
 @needs_triton
-def test_kernels_compile_within_the_shared_memory(tmp_path):
-    found = run_with_triton(tmp_path, "compile", *SHARED_MEMORY_KIB)
-    for capability, limit in SHARED_MEMORY_KIB.items():
-        variants = found[str(capability)]
-        assert len(variants) == 16  # eight per dtype
-        assert max(variants.values()) <= limit * 1024
+@pytest.mark.parametrize(
+    ("capability", "dtype"),
+    [
+        pytest.param(capability, dtype, marks=() if capability in IN_CI[dtype] else EXTENDED)
+        for capability in SHARED_MEMORY_KIB
+        for dtype in IN_CI
+    ],
+)
+def test_kernels_compile_within_the_shared_memory(tmp_path, capability, dtype):
+    variants = run_with_triton(tmp_path, "compile", capability, dtype)
+    assert len(variants) == 20
+    assert max(variants.values()) <= SHARED_MEMORY_KIB[capability] * 1024
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Records the peak memory of a process that uses CUDA, and can make its GPU smaller.
+"""Records the peak memory and the kernel calls of a CUDA process, and can make its GPU smaller.
 
 A process that initializes CUDA keeps its peaks in `$GPU_PROBE_FOLDER/PID.json`, so that they
 survive a kill. If `$GPU_PROBE_GIB` is set, torch reports a GPU of that size, and its allocator
@@ -18,6 +18,8 @@ from pathlib import Path
 GIB = 1 << 30
 CONTEXT_GIB = 0.75
 """The VRAM that the manual allows for the driver and the CUDA context."""
+_counts = {"kernels": 0, "backward_kernels": 0, "replays": 0}
+"""The fused kernels that ran without and with gradients, and the replays of CUDA graphs."""
 
 
 class _ResizedProperties:
@@ -61,7 +63,7 @@ def record_peaks(cuda, folder):
             "ram": process.memory_info().rss,
         }
         peaks.update({name: max(peaks[name], size / GIB) for name, size in current.items()})
-        file.with_suffix(".new").write_text(json.dumps(peaks), "utf-8")
+        file.with_suffix(".new").write_text(json.dumps(peaks | _counts), "utf-8")
         file.with_suffix(".new").replace(file)
 
     def keep_writing():
@@ -100,7 +102,33 @@ def _patch_errors(errors):
     errors._describe_error = with_traceback(errors._describe_error)
 
 
-_PATCHES = {"torch.cuda": _patch_cuda, "demo_t2v.cli.errors": _patch_errors}
+def _count_kernels(dispatch):
+    run = dispatch.Kernels.run
+
+    def counted(kernels, *args):
+        result = run(kernels, *args)
+        _counts["backward_kernels" if kernels.has_gradients else "kernels"] += result is not None
+        return result
+
+    dispatch.Kernels.run = counted
+
+
+def _count_replays(cuda_graphs):
+    replay = cuda_graphs._Graph.replay
+
+    def counted(*args):
+        _counts["replays"] += 1
+        return replay(*args)
+
+    cuda_graphs._Graph.replay = counted
+
+
+_PATCHES = {
+    "torch.cuda": _patch_cuda,
+    "demo_t2v.cli.errors": _patch_errors,
+    "demo_t2v.core.cuda_graphs": _count_replays,
+    "demo_t2v.models.kernel_dispatch": _count_kernels,
+}
 
 
 class _PatchingFinder:
