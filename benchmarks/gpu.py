@@ -2,12 +2,13 @@
 
     python benchmarks/gpu.py --official ../DEMO-official
     python benchmarks/gpu.py --official ../DEMO-official --part training
-    python benchmarks/gpu.py --sides demo demo-unfused
+    python benchmarks/gpu.py --part compiled --quick
     python benchmarks/gpu.py --cpu          # small models, which only check the benchmark itself
 
 The models have the official sizes and random weights, so nothing is downloaded. Each side runs in
 its own process. The sides load and compile at the same time, and are then timed in turn, while all
-other sides are paused. Model files take up to 20 GB in the temporary folder.
+other sides are paused, except for the CPU work of `torch.compile`. Several parts run together.
+Model files take up to 20 GB in the temporary folder.
 
 The exit code is 1 if a side failed or did not finish. A side that lacks a package is only skipped.
 """
@@ -43,8 +44,9 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--official", metavar="CLONE", help="A clone of the official code.")
     parser.add_argument(
         "--part",
+        nargs="+",
         choices=PARTS,
-        help="The part to run. Default: generation, or the parts of --sides.",
+        help="The parts to run. Default: generation and compiled, or the parts of --sides.",
     )
     parser.add_argument(
         "--sides",
@@ -52,6 +54,11 @@ def build_parser() -> argparse.ArgumentParser:
         choices=[side.name for side in SIDES],
         metavar="SIDE",
         help="Run only these sides.",
+    )
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="At batch size 1, project the calls that use no CUDA graph from ten steps.",
     )
     parser.add_argument("--cpu", action="store_true", help="Run small models on the CPU.")
     parser.add_argument("--json", type=Path, metavar="FILE", help="Save results as they arrive.")
@@ -75,14 +82,14 @@ def check_arguments(parser: argparse.ArgumentParser, args: argparse.Namespace) -
     if args.json and (args.json.is_dir() or not args.json.parent.is_dir()):
         parser.error(f"--json must be a file in an existing folder, but got {args.json}.")
     if not select_sides(args):
-        parser.error(f"None of --sides belongs to --part {args.part}. Remove --part.")
+        parser.error(f"None of --sides belongs to --part {' '.join(args.part)}. Remove --part.")
     if not args.cpu and not torch.cuda.is_available():
         parser.error("PyTorch sees no NVIDIA GPU. Pass --cpu to check the benchmark on the CPU.")
 
 
 def select_sides(args: argparse.Namespace) -> list[Side]:
-    part = args.part or (None if args.sides else "generation")
-    in_part = [side for side in SIDES if part in (None, side.part)]
+    parts = args.part or (PARTS if args.sides else ("generation", "compiled"))
+    in_part = [side for side in SIDES if side.part in parts]
     return [side for side in in_part if args.sides is None or side.name in args.sides]
 
 
@@ -103,7 +110,7 @@ def main() -> int:
     clone = str(Path(args.official).expanduser().resolve()) if args.official else None
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # also ends with the tables
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        settings = Settings("cpu" if args.cpu else "cuda", folder, clone)
+        settings = Settings("cpu" if args.cpu else "cuda", folder, clone, args.quick)
         outcomes = run_sides(
             [CEILING, *sides], settings, seconds, vram, lambda all_: save_outcomes(all_, args.json)
         )

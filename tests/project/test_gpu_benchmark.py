@@ -5,16 +5,19 @@ import os
 import subprocess
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import psutil
 import pytest
 from support.gpu import calls
+from support.gpu.counters import check_kernels
 from support.gpu.scheduler import Outcome, run_sides
 from support.gpu.settings import Settings
 from support.gpu.sides import SIDES, Side
 from support.gpu.tables import format_report
 
+from demo_t2v.models import fused_kernels
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.reference_packages import FOLDER as REFERENCES
 
@@ -56,6 +59,27 @@ def watch(session):
 def succeed(session):
     with session.turn():
         session.report("note", "result")
+
+def alternate(session, delay):
+    time.sleep(delay)
+    for index in range(3):
+        with session.turn(index):
+            session.report("note", "round", time=time.time())
+
+def compile_in_background(session):
+    session.enter_background()
+    Path(session.settings.folder, "compiling").touch()
+    while not Path(session.settings.folder, "timing").exists():
+        time.sleep(0.01)
+    Path(session.settings.folder, "compiled").touch()
+
+def await_compiler(session):
+    while not Path(session.settings.folder, "compiling").exists():
+        time.sleep(0.01)
+    with session.turn():
+        Path(session.settings.folder, "timing").touch()
+        while not Path(session.settings.folder, "compiled").exists():
+            time.sleep(0.01)
 """
 
 
@@ -109,6 +133,47 @@ def test_other_sides_are_paused_only_during_a_turn(settings: Settings) -> None:
     assert watcher.status == "finished", watcher.detail
 
 
+def list_turns(outcomes: list[Outcome]) -> str:
+    turns = sorted((row["time"], outcome.side) for outcome in outcomes for row in outcome.rows)
+    return "".join(side for _, side in turns)
+
+
+def test_sides_of_a_group_alternate_although_one_is_late(settings: Settings) -> None:
+    sides = [
+        Side(name, "fake_sides.alternate", {"delay": delay}, group="both")
+        for name, delay in (("a", 0), ("b", 0.5))
+    ]
+    turns = list_turns(run_sides(sides, settings, 400, 100, lambda _: None))
+    assert [set(turns[start : start + 2]) for start in (0, 2, 4)] == [{"a", "b"}] * 3
+
+
+def test_large_turn_waits_for_vram_or_is_skipped(settings: Settings) -> None:
+    sides = [
+        Side("a", "fake_sides.alternate", {"delay": 0}, turn_vram=70, group="a"),
+        Side("b", "fake_sides.alternate", {"delay": 0.5}, vram=40, group="b"),
+        make_side("succeed", turn_vram=101),
+    ]
+    outcomes = run_sides(sides, settings, 400, 100, lambda _: None)
+    assert list_turns(outcomes) == "bbbaaa"
+    assert outcomes[2].status == "skipped"
+
+
+def test_compiling_side_runs_during_another_turn(settings: Settings) -> None:
+    sides = [make_side("compile_in_background"), make_side("await_compiler", timeout=60)]
+    outcomes = run_sides(sides, settings, 400, 100, lambda _: None)
+    assert [outcome.status for outcome in outcomes] == ["finished"] * 2
+
+
+@pytest.mark.parametrize("failures", [[], [False, True]])
+def test_side_fails_on_a_gpu_if_it_fell_back_to_pytorch(
+    failures: list[bool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tested = {index: SimpleNamespace(has_failed=failed) for index, failed in enumerate(failures)}
+    monkeypatch.setattr(fused_kernels, "_tested", tested)
+    with pytest.raises(RuntimeError, match="measured PyTorch"):
+        check_kernels(Settings("cuda", "", None))
+
+
 def test_deadline_stops_a_side_and_small_gpu_starts_no_second(settings: Settings) -> None:
     outcomes = run_sides(
         [make_side("hang"), make_side("succeed")], settings, 0.5, 8, lambda _: None
@@ -128,19 +193,26 @@ def test_projection_adds_median_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_tables_derive_ratios_and_the_fraction_of_the_ceiling() -> None:
     call = {"kind": "call", "model": "demo", "batch_size": 16, "decoding": 1, "is_projected": True}
+    call |= {"kernels": 900, "replays": 0}
+    single = call | {"batch_size": 1, "step": 0.05, "vram": 7, "is_projected": False}
     machine = {"kind": "machine", "device": "GPU", "torch": "2", "diffusers": "0"}
     rows = [
         machine | {"flops_per_second": 800e12, "flops": {"demo": 10e12}},
         call | {"name": "demo", "step": 0.4, "call": 21, "vram": 12},
         call | {"name": "official", "step": 1.6, "call": 84, "vram": 20, "is_finite": False},
-        {"kind": "first video", "name": "demo-unfused", "seconds": 15},
+        *(single | {"name": "demo", "call": seconds} for seconds in (2, 9, 3)),
+        *(single | {"name": "official", "call": seconds} for seconds in (12, 11, 20)),
+        {"kind": "first video", "name": "demo-plain", "seconds": 15},
         {"kind": "first video", "name": "demo-empty-cache", "seconds": 24},
     ]
     report = format_report([Outcome("all", "finished", rows=rows)], Settings("cuda", "", None))
     table = read_tables(report)
-    assert ["DEMO, ours", "16", "400.0 ms", "50%", "1000 ms", "*21.00 s", "12.0 GiB", ""] in table
+    one, batch = (row[1:] for row in table if row[0] == "DEMO, ours")
+    assert one[4:6] == ["3.00 s", "2.00 to 9.00 s (3)"]
+    assert batch == ["16", "400.0 ms", "50%", "1000 ms", "*21.00 s", "", "900", "0", "12.0 GiB"]
+    assert ["Call at batch size 1: demo / official", "0.25", "0.20"] in table
     assert ["Call at batch size 16: demo / official", "0.25", "0.33"] in table
-    assert ["Start to file, empty Triton cache: fused - unfused", "+9.0 s", "+15 s"] in table
+    assert ["Start to file, empty Triton cache: ours - plain", "+9.0 s", "+15 s"] in table
     assert "The frames contain NaN" in report
 
 
@@ -163,29 +235,33 @@ def test_bad_input_exits_with_code_2(arguments: list[str], message: str) -> None
 
 @pytest.mark.slow
 def test_cpu_mode_fills_the_tables(tmp_path: Path) -> None:
-    sides = [side.name for side in SIDES if "compiled" not in side.name]
+    names = [side.name for side in SIDES if "compiled" not in side.name]
     file = tmp_path / "results.json"
-    done = run_benchmark("--cpu", "--json", file, "--seconds", 2000, "--sides", *sides)
+    done = run_benchmark("--cpu", "--json", file, "--seconds", 2000, "--sides", *names)
     assert done.returncode == 0, done.stdout + done.stderr
     outcomes = json.loads(file.read_text("utf-8"))
     skipped = {outcome["side"] for outcome in outcomes if outcome["status"] == "skipped"}
     has_recipe = find_spec("deepspeed") and (REFERENCES.is_dir() or find_spec("torchvision"))
-    assert skipped == {"official", "recipe-official", *([] if has_recipe else ["recipe"])}
+    recipes = [] if has_recipe else ["recipe", "recipe-unfused"]
+    assert skipped == {"official", "recipe-official", *recipes}
 
     assert "NaN" not in done.stdout
     table = read_tables(done.stdout)
-    generation = [row for row in table if row[0].startswith(("DEMO,", "Base model,"))]
-    assert [row[1] for row in generation] == ["1"] * 5 + ["2"] * 5
+    sides = [row for row in table if row[0].startswith(("DEMO,", "Base model,"))]
+    generation = [row for row in sides if len(row) > 2]
+    assert [row[1] for row in generation] == ["1"] * 7 + ["2"] * 5
     assert all(all(row[2:6]) for row in generation)
-    assert [row[5].startswith("*") for row in generation] == [False] * 5 + [True] * 5
-    assert sum(bool(row[7]) for row in generation) == 4
+    assert [row[5].startswith("*") for row in generation] == [False] * 7 + [True] * 5
+    assert [row[6].endswith("(3)") for row in generation] == [True] * 7 + [False] * 5
+    assert len(sides) - len(generation) == 5  # from process start to file
     training = {row[0]: row[1:5] for row in table if row[0].endswith(("ours", "diffusers"))}
-    for size in (8, 24):  # the same batch and trained parameters
+    for size in (8, 24, 80):  # the same batch and trained parameters
         ours = training[f"Base model LoRA for {size} GB, ours"]
         assert ours == training[f"Base model LoRA for {size} GB, diffusers"]
         assert ours[-1] == "1 of 1"
     comparisons = [row for row in table if len(row) == 3][2:]
-    assert len(comparisons) == 6 + 2 + 1 + 4 + 2  # calls, first videos, error, untuned, LoRAs
+    # Calls, untuned, first videos, errors, LoRAs and the recipe.
+    assert len(comparisons) == 8 + 4 + 2 + 3 + 5 + bool(has_recipe)
 
 
 @pytest.mark.slow

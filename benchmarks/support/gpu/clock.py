@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gc
+import threading
 import time
 from itertools import pairwise
 from typing import Any
 
+import psutil
 import torch
 
 
@@ -34,6 +36,21 @@ class Clock:
             return [end - start for start, end in pairwise(self._marks)]
         torch.cuda.synchronize()
         return [start.elapsed_time(end) / 1000 for start, end in pairwise(self._marks)]
+
+
+class RamMeter:
+    """Samples this process's resident memory. The system's own peak cannot be reset everywhere."""
+
+    def __init__(self) -> None:
+        self.peak = 0.0
+        """GiB, since the meter was created."""
+        threading.Thread(target=self._sample, daemon=True).start()
+
+    def _sample(self) -> None:
+        process = psutil.Process()
+        while True:
+            self.peak = max(self.peak, process.memory_info().rss / 2**30)
+            time.sleep(0.1)
 
 
 def reset_peak_vram() -> None:

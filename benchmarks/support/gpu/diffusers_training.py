@@ -32,7 +32,7 @@ def _enable_gradient_checkpointing(unet: nn.Module) -> None:
             block.forward = partial(checkpoint, block.forward, use_reentrant=False)
 
 
-def time_lora(session: Session, gigabytes: int) -> None:
+def time_lora(session: Session, name: str, gigabytes: int) -> None:
     session.require("peft")
     from peft import LoraConfig, inject_adapter_in_model
 
@@ -57,8 +57,9 @@ def time_lora(session: Session, gigabytes: int) -> None:
     latents = torch.randn(batch_size, 4, frames, size, size, device=device)
     text = torch.randn(batch_size, 77, unet.config.cross_attention_dim, device=device)
     parameters = sum(map(torch.numel, weights))
-    timer = make_lora_timer(session, f"lora-{gigabytes}gb-diffusers")
+    timer = make_lora_timer(session, name, gigabytes)
     reset_peak_vram()
+    timer.start()
     while True:
         noise = torch.randn_like(latents)
         timesteps = torch.randint(len(scheduler), (batch_size,), device=device)

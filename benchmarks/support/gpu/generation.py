@@ -2,18 +2,36 @@
 
 from __future__ import annotations
 
-from typing import Any
+from importlib import import_module
+from typing import Any, Final, Literal
 
 import torch
 from diffusers import TextToVideoSDPipeline
 from numpy.typing import NDArray
 from torch import nn
+from torch._dynamo.callback import CallbackArgs, CallbackTrigger, on_compile_end, on_compile_start
 
+from demo_t2v.diffusion.call_state import StepObserver
 from demo_t2v.pipeline import DemoPipeline
-from support.gpu.calls import Generate, Mark, time_batch, time_both_batches, warm_up
+from support.gpu.calls import (
+    Generate,
+    Mark,
+    Variant,
+    time_both_batches,
+    time_large_batch,
+    time_rounds,
+    warm_up,
+)
+from support.gpu.counters import COUNTS, check_kernels, start_counting
 from support.gpu.models import build_diffusers_pipeline, build_pipeline
 from support.gpu.session import Session
 from support.gpu.settings import GUIDANCE_SCALE, PROMPT, Settings
+
+Mode = Literal["cli", "python", "plain"]
+"""The CLI's defaults, Python's defaults without CUDA graphs, or neither kernels nor graphs."""
+
+_COMPILE_PROCESSES: Final = 5
+"""Compile workers per side. Two sides compile during other sides' turns, and must leave cores."""
 
 
 def get_call_options(settings: Settings) -> dict[str, Any]:
@@ -22,24 +40,29 @@ def get_call_options(settings: Settings) -> dict[str, Any]:
     return size | {"num_frames": workload.frames, "guidance_scale": GUIDANCE_SCALE}
 
 
-def set_fused_kernels(pipeline: DemoPipeline, enabled: bool) -> None:
-    if enabled:
-        pipeline.enable_fused_kernels()
-    else:
+def set_mode(pipeline: DemoPipeline, mode: Mode) -> None:
+    if mode == "plain":
         pipeline.disable_fused_kernels()
+    else:
+        pipeline.unet.fused_kernels = pipeline.vae.fused_kernels = None  # automatic
+    if mode == "cli":
+        pipeline.enable_cuda_graphs()
+    else:
+        pipeline.disable_cuda_graphs()
 
 
-def wrap_ours(pipeline: DemoPipeline, **options: Any) -> Generate:
+def wrap_ours(pipeline: DemoPipeline, mode: Mode, **options: Any) -> Generate:
     def generate(batch_size: int, steps: int, mark: Mark) -> NDArray[Any]:
         def on_step(_pipeline: Any, _step: int, _timestep: Any, tensors: Any) -> Any:
             mark()
             return tensors
 
+        set_mode(pipeline, mode)
         return pipeline(
             [PROMPT] * batch_size,
             num_inference_steps=steps,
             generator=torch.Generator().manual_seed(0),
-            callback_on_step_end=on_step,
+            callback_on_step_end=StepObserver(on_step),  # as in the CLI
             **options,
         ).frames
 
@@ -64,12 +87,23 @@ def wrap_diffusers(pipeline: TextToVideoSDPipeline, settings: Settings) -> Gener
     return generate
 
 
-def time_ours(session: Session, motion: bool, fused: bool) -> None:
-    pipeline = build_pipeline(session.settings, motion)
-    set_fused_kernels(pipeline, fused)
+def time_ours(session: Session, motion: bool) -> None:
+    settings = session.settings
+    start_counting()
+    pipeline = build_pipeline(settings, motion)
     model = "demo" if motion else "base"
-    generate = wrap_ours(pipeline, **get_call_options(session.settings))
-    time_both_batches(session, model if fused else f"{model}-unfused", model, generate)
+    options = get_call_options(settings)
+    cli = Variant(model, wrap_ours(pipeline, "cli", **options), has_graphs=True)
+    python = Variant(f"{model}-python", wrap_ours(pipeline, "python", **options))
+    plain = Variant(f"{model}-plain", wrap_ours(pipeline, "plain", **options))
+    warm_up(cli.generate, 1, settings.workload.short_steps)
+    warm_up(python.generate, 1)
+    warm_up(plain.generate, 1)
+    time_large_batch(session, model, [cli, plain])  # too large for a graph, so `python` is `cli`
+    time_rounds(session, model, [python, plain, cli])
+    check_kernels(settings)
+    if not (COUNTS["replays"] or settings.is_small):
+        raise RuntimeError("The last call with the CLI's defaults replayed no CUDA graph.")
 
 
 def time_diffusers(session: Session) -> None:
@@ -80,8 +114,23 @@ def time_diffusers(session: Session) -> None:
 def time_compiled(session: Session, is_large: bool) -> None:
     """Time diffusers with channels-last weights, `torch.compile` and CUDA graphs.
 
-    Each batch size has its own process, so that both compile at the same time.
+    Each batch size has its own process, so that both compile at the same time. Compiling takes
+    minutes on the CPU, and goes on during other sides' turns. The first run of the compiled code
+    times its kernels to choose their launch parameters, so it gets a turn.
     """
+    session.enter_background()
+    import_module("torch._inductor.config").compile_threads = _COMPILE_PROCESSES
+
+    def on_start(event: CallbackArgs) -> None:
+        if event.callback_trigger is CallbackTrigger.DYNAMO:
+            session.enter_background()
+
+    def on_end(event: CallbackArgs) -> None:
+        if event.callback_trigger is CallbackTrigger.DYNAMO:
+            session.start_turn()
+
+    on_compile_start(on_start)
+    on_compile_end(on_end)
     settings = session.settings
     pipeline = build_diffusers_pipeline(settings)
     for layer in (*pipeline.unet.modules(), *pipeline.vae.modules()):
@@ -92,10 +141,8 @@ def time_compiled(session: Session, is_large: bool) -> None:
     pipeline.unet = torch.compile(pipeline.unet, dynamic=False, **options)
     pipeline.vae.decode = torch.compile(pipeline.vae.decode, dynamic=False, **options)
     generate = wrap_diffusers(pipeline, settings)
-    batch_size = settings.workload.large_batch if is_large else 1
+    variants = [Variant("diffusers-compiled", generate, has_graphs=True)]
     # A graph is recorded on its second run, and a single video is decoded only once per call.
-    for _ in range(1 if is_large else 2):
-        warm_up(generate, batch_size)
-    with session.turn():
-        time_batch(session, "diffusers-compiled", "base", generate, is_large)
-        session.finish()
+    for _ in range(1 if is_large else 3):
+        warm_up(generate, settings.workload.large_batch if is_large else 1)
+    (time_large_batch if is_large else time_rounds)(session, "base", variants)

@@ -1,7 +1,8 @@
 """Run the sides in parallel processes, and let one at a time have the machine to itself.
 
 A process sends JSON lines on stdout (see `session.py`). When it asks for a turn, all other
-processes are paused, and it receives a line on stdin.
+processes are paused, and it receives a line on stdin. Only a process that has entered the
+background to compile is not paused.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ _TURN_VRAM: Final = 20
 _DRAIN_SECONDS: Final = 0.5
 """Time for the GPU to finish the work that paused processes have submitted."""
 _LOG_LINES: Final = 40
-_FALLBACK_WARNING: Final = "Continuing with PyTorch's kernels"
+_ALTERNATING_FRACTION: Final = 0.9
+"""After this fraction of the time limit, a side stops waiting for the rest of its group."""
 
 
 @dataclass
@@ -69,6 +71,9 @@ class _Worker:
         self.side = side
         self.outcome = outcome
         self.is_waiting = False
+        self.is_in_background = False
+        self.round: int | None = None
+        """The round of the most recently requested turn, if that turn belongs to one."""
         self.paused: list[psutil.Process] = []
         self.messages: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         folder = Path(settings.folder, side.name)
@@ -144,7 +149,12 @@ class _Scheduler:
         self.vram = vram
         self.save = save
         self.outcomes = [Outcome(side.name) for side in sides]
-        self.pending = list(zip(sides, self.outcomes, strict=True))
+        self.pending: list[tuple[Side, Outcome]] = []
+        for side, outcome in zip(sides, self.outcomes, strict=True):
+            if side.turn_vram > vram:
+                outcome.status, outcome.detail = "skipped", "Use a GPU with more VRAM."
+            else:
+                self.pending.append((side, outcome))
         self.workers: list[_Worker] = []
         self.timed: _Worker | None = None
         self.started = time.monotonic()
@@ -166,16 +176,18 @@ class _Scheduler:
             previous = now
 
     def _start_next_turn(self) -> None:
-        """Give a waiting side its turn. If no side waits, let all of them prepare."""
-        waiting = next((worker for worker in self.workers if worker.is_waiting), None)
+        """Give a waiting side its turn. If no side can have one, let all of them prepare."""
+        waiting = self._choose_next()
         if waiting is None:
             for worker in self.workers:
                 worker.resume()
             while self.pending and self._fits(self.pending[0][0]):
                 self.workers.append(_Worker(*self.pending.pop(0), self.settings))
             return
-        others = [worker for worker in self.workers if worker is not waiting]
-        were_running = any(not worker.paused for worker in others)
+        others = [
+            worker for worker in self.workers if not (worker is waiting or worker.is_in_background)
+        ]
+        were_running = any(not (worker.paused or worker.is_waiting) for worker in others)
         for worker in others:
             worker.pause()
         if were_running and not self.settings.is_small:
@@ -183,6 +195,22 @@ class _Scheduler:
         self._announce(waiting, "timing")
         self.timed = waiting
         waiting.start_turn()
+
+    def _choose_next(self) -> _Worker | None:
+        """Return the first waiting side whose round has come and whose turn fits in the VRAM."""
+        due = [worker for worker in self.workers if worker.is_waiting and self._is_due(worker)]
+        free = self.vram - sum(worker.side.vram for worker in self.workers)
+        if fitting := [worker for worker in due if worker.side.turn_vram <= max(0, free)]:
+            return fitting[0]
+        # If all sides wait, no VRAM will become free.
+        return due[0] if due and all(worker.is_waiting for worker in self.workers) else None
+
+    def _is_due(self, worker: _Worker) -> bool:
+        is_late = time.monotonic() - self.started > _ALTERNATING_FRACTION * self.seconds
+        if worker.round is None or is_late:
+            return True
+        rounds = [other.round for other in self.workers if other.side.group == worker.side.group]
+        return all(index is not None and index >= worker.round for index in rounds)
 
     def _fits(self, side: Side) -> bool:
         needed = sum(worker.side.vram for worker in self.workers) + side.vram + _TURN_VRAM
@@ -196,14 +224,19 @@ class _Scheduler:
             worker.reader.join(timeout=1)  # its last messages may still be in the pipe
         while not worker.messages.empty():
             match worker.messages.get():
-                case {"event": "ready"}:
-                    worker.is_waiting = True
+                case {"event": "ready", "round": index}:
+                    worker.is_waiting, worker.is_in_background, worker.round = True, False, index
+                    self._release(worker)
+                case {"event": "background"}:
+                    worker.is_in_background = True
+                    worker.resume()
+                    self._release(worker)
                 case {"event": "released"}:
-                    self.timed = None
+                    self._release(worker)
                 case {"event": "result", "row": row}:
                     worker.outcome.rows.append(row)
                     self.save(self.outcomes)
-                case {"event": "finished" | "skipped" as status, "detail": detail}:
+                case {"event": "finished" | "skipped" | "failed" as status, "detail": detail}:
                     self.end(worker, status, detail)
                     return
         if code is not None:
@@ -213,15 +246,16 @@ class _Scheduler:
 
     def end(self, worker: _Worker, status: str, detail: str) -> None:
         worker.kill()
-        if status == "finished" and _FALLBACK_WARNING in worker.log.read_text("utf-8", "replace"):
-            status, detail = "failed", f"Its fused rows used PyTorch.\n{worker.read_log()}"
         worker.outcome.status = status
         worker.outcome.detail = detail
         self.workers.remove(worker)
-        if self.timed is worker:
-            self.timed = None
+        self._release(worker)
         self._announce(worker, status)
         self.save(self.outcomes)
+
+    def _release(self, worker: _Worker) -> None:
+        if self.timed is worker:
+            self.timed = None
 
     def _announce(self, worker: _Worker, event: str) -> None:
         elapsed = time.monotonic() - self.started

@@ -25,16 +25,23 @@ class Session:
         os.dup2(2, 1)
 
     @contextmanager
-    def turn(self) -> Iterator[None]:
-        """Wait until all other sides are paused, and keep them paused within this context."""
-        self.start_turn()
+    def turn(self, round_index: int | None = None) -> Iterator[None]:
+        """Wait until all other sides are paused, and keep them paused within this context.
+
+        A turn with a `round_index` also waits until the side's whole group has reached that round.
+        """
+        self.start_turn(round_index)
         yield
         self._send(event="released")
 
-    def start_turn(self) -> None:
+    def start_turn(self, round_index: int | None = None) -> None:
         """Wait until all other sides are paused. They stay paused until this side finishes."""
-        self._send(event="ready")
+        self._send(event="ready", round=round_index)
         self._wait()
+
+    def enter_background(self) -> None:
+        """End any turn, and run without pauses until the next. Use it only for work on the CPU."""
+        self._send(event="background")
 
     def report(self, kind: str, name: str, **values: Any) -> None:
         """Send a row of the table `kind`."""

@@ -11,6 +11,8 @@ PROMPT: Final = "a dog runs in the park"
 GUIDANCE_SCALE: Final = 9.0
 DECODE_CHUNK: Final = 16
 """Number of frames that every side decodes at a time, as in the official config."""
+ROUNDS: Final = 3
+"""Number of times that the sides alternate at batch size 1, where the CPU makes times noisy."""
 
 
 @dataclass(frozen=True)
@@ -21,12 +23,14 @@ class Workload:
     resolution: int
     steps: int
     large_batch: int
-    projected_steps: int
-    """Steps of a projected call. The official sampler needs a divisor of 1000."""
+    large_steps: int
+    """Steps from which a large batch is projected. The official sampler needs a divisor of 1000."""
+    short_steps: int
+    """Steps of a short call at batch size 1, which are enough to capture a CUDA graph."""
 
 
-FULL: Final = Workload(frames=16, resolution=256, steps=50, large_batch=16, projected_steps=10)
-SMALL: Final = Workload(frames=2, resolution=64, steps=4, large_batch=2, projected_steps=2)
+FULL: Final = Workload(16, 256, steps=50, large_batch=16, large_steps=5, short_steps=10)
+SMALL: Final = Workload(2, 64, steps=4, large_batch=2, large_steps=2, short_steps=2)
 
 
 @dataclass(frozen=True)
@@ -37,6 +41,8 @@ class Settings:
     folder: str
     """A temporary folder that all sides share."""
     clone: str | None
+    is_quick: bool = False
+    """If True, calls without a CUDA graph are projected at batch size 1 too."""
 
     @property
     def is_small(self) -> bool:

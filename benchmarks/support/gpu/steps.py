@@ -6,9 +6,11 @@ import json
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from support.gpu.clock import Clock, get_peak_vram
+from support.gpu.clock import Clock, RamMeter, get_peak_vram
+from support.gpu.counters import COUNTS, check_kernels
 from support.gpu.session import Session
 from support.gpu.settings import Settings
 
@@ -18,15 +20,24 @@ class StepTimer:
 
     The first `warm_up` steps run while other sides prepare. The next `settling` steps run in the
     side's turn but are not timed, so that data that was prefetched while waiting gains nothing.
+    Without a warm-up, the turn begins in `start`, so no activations take VRAM from other sides.
     """
 
     def __init__(
-        self, session: Session, name: str, warm_up: int, settling: int, timed: int
+        self,
+        session: Session,
+        name: str,
+        warm_up: int,
+        settling: int,
+        timed: int,
+        fused: bool = False,
     ) -> None:
         if session.settings.is_small:
-            warm_up, settling, timed = 1, 0, 1
+            warm_up, settling, timed = min(1, warm_up), int(not warm_up), 1
         self._session = session
         self._name = name
+        self._fused = fused
+        self._ram = RamMeter()
         self._turn_start = warm_up
         self._clock_start = warm_up + settling
         self._end = warm_up + settling + timed
@@ -34,6 +45,12 @@ class StepTimer:
         self._applied: set[int] = set()  # an overflow skips the optimizer, which saves time
         self._clock: Clock | None = None
         register_optimizer_step_post_hook(lambda *_: self._applied.add(self._step))
+
+    def start(self) -> None:
+        """Mark the start of the first step."""
+        if self._turn_start == 0:
+            torch.cuda.empty_cache()
+            self._session.start_turn()
 
     def count_step(self, batch_size: int, frames: int, parameters: int) -> None:
         """Count a finished step. `parameters` is the number of trained parameters."""
@@ -44,6 +61,7 @@ class StepTimer:
             self._session.start_turn()
         if self._step == self._clock_start:
             self._applied.clear()
+            COUNTS.clear()
             self._clock = Clock(self._session.settings.device)
         if self._step == self._end:
             intervals = self._clock.read_intervals()
@@ -53,16 +71,25 @@ class StepTimer:
                 batch_size=batch_size,
                 frames=frames,
                 parameters=parameters,
-                clips_per_second=batch_size * len(intervals) / sum(intervals),
+                step=sum(intervals) / len(intervals),
                 vram=get_peak_vram(),
+                ram=self._ram.peak,
+                kernels=COUNTS["kernels"] // len(intervals),
                 applied=len(self._applied),
                 intervals=intervals,
             )
+            if self._fused:
+                try:
+                    check_kernels(self._session.settings)
+                except RuntimeError as error:  # the trainer would first save a checkpoint
+                    self._session.finish("failed", str(error))
             self._session.finish()
 
 
-def make_lora_timer(session: Session, name: str) -> StepTimer:
-    return StepTimer(session, name, warm_up=3, settling=1, timed=6)
+def make_lora_timer(session: Session, name: str, gigabytes: int, fused: bool = False) -> StepTimer:
+    """Time fewer steps of a larger batch, where the GPU is the limit and the steps vary less."""
+    warm_up, settling, timed = {8: (3, 1, 6), 24: (0, 2, 5), 80: (0, 2, 3)}[gigabytes]
+    return StepTimer(session, name, warm_up, settling, timed, fused)
 
 
 def require_deepspeed_compiler(session: Session) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import textwrap
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
@@ -14,34 +15,46 @@ Cells = Sequence[str]
 
 _LABELS: Final = {
     "demo": "DEMO, ours",
-    "demo-unfused": "DEMO, ours without fused kernels",
+    "demo-python": "DEMO, ours without graphs",
+    "demo-plain": "DEMO, ours without kernels and graphs",
     "official": "DEMO, official code",
     "base": "Base model, ours",
-    "base-unfused": "Base model, ours without fused kernels",
+    "base-python": "Base model, ours without graphs",
+    "base-plain": "Base model, ours without kernels and graphs",
     "diffusers": "Base model, diffusers",
     "diffusers-compiled": "Base model, diffusers compiled",
 }
 _CALL_RATIOS: Final = (
-    ("demo", "official", "0.33"),
-    ("demo", "demo-unfused", "1"),
-    ("base", "diffusers", "0.5"),
-    ("base", "diffusers-compiled", "0.8"),
-    ("base", "base-unfused", "1"),
+    ("demo", "official", "0.20", "0.33"),
+    ("base", "diffusers-compiled", "0.75", "0.70"),
+    ("base", "diffusers", "0.5", "0.5"),
+    ("demo", "demo-plain", "1", "1"),
+    ("base", "base-plain", "1", "1"),
+    ("demo", "demo-python", "1", "1"),
+    ("base", "base-python", "1", "1"),
 )
-"""Our side, the side that it is compared with, and the highest ratio that meets the target."""
+"""Our side, the side that it is compared with, and the targets for one video and for a batch."""
 _TRAINING_LABELS: Final = {
     "recipe": "Official recipe, ours",
+    "recipe-unfused": "Official recipe, ours without kernels",
     "recipe-official": "Official recipe, official code",
-    "lora-8gb": "Base model LoRA for 8 GB, ours",
-    "lora-8gb-diffusers": "Base model LoRA for 8 GB, diffusers",
-    "lora-24gb": "Base model LoRA for 24 GB, ours",
-    "lora-24gb-diffusers": "Base model LoRA for 24 GB, diffusers",
+    **{
+        f"lora-{size}gb{suffix}": f"Base model LoRA for {size} GB, {label}"
+        for size in (8, 24, 80)
+        for suffix, label in (
+            ("", "ours"),
+            ("-unfused", "ours without kernels"),
+            ("-diffusers", "diffusers"),
+        )
+    },
     "lora-tiny": "`tiny` LoRA, ours",
 }
 _TRAINING_RATIOS: Final = (
-    ("recipe", "recipe-official", "0.5"),
+    ("recipe", "recipe-official", "0.33"),
     ("lora-8gb", "lora-8gb-diffusers", "0.7"),
     ("lora-24gb", "lora-24gb-diffusers", "0.7"),
+    ("lora-80gb", "lora-80gb-diffusers", "0.5"),
+    *((name, f"{name}-unfused", "1") for name in ("recipe", "lora-8gb", "lora-24gb")),
 )
 _TRAINING_NOTE: Final = (
     "Each recipe side uses its own DeepSpeed JSON, with an initial loss scale of 128, and encodes "
@@ -49,16 +62,21 @@ _TRAINING_NOTE: Final = (
     "and for RAFT, and its text-motion loss trains nothing. The official side receives ready "
     "tensors, whereas ours also decodes video files. Both LoRA sides use cached latents and text "
     "embeddings, the same peft LoRA and gradient checkpointing, which the benchmark adds to the "
-    "diffusers UNet. Ours also computes the video-motion loss."
+    "diffusers UNet. Ours also computes the video-motion loss. No side generates previews. "
+    "RAM is the peak resident memory of the main process, including mapped model files."
 )
 _GENERATION_NOTE: Final = (
-    "A step is the median guided step of a call. A call includes text encoding, decoding and the "
-    "copy to the host; * marks a call that is projected from {projected_steps} steps. The ceiling "
-    "column divides the FLOPs of two plain UNet passes by the step time and the matmul ceiling. "
-    "diffusers is compiled with CUDA graphs and without autotuning. The official "
-    "code uses PyTorch's fused attention instead of xformers. Start to file is not measured for "
-    "these two sides, and has a filled Triton cache for ours."
+    "Ours means the CLI's defaults. Python's defaults use no CUDA graphs. A step is the median "
+    "guided step of a call. A call includes text encoding, any graph capture of ours, decoding and "
+    "the copy to the host; * marks a call that is projected from fewer steps. At batch size 1, the "
+    "sides alternate, and the table gives the median and the range. Kernels and replays count our "
+    "launches in one timed call. The ceiling column divides the FLOPs of two plain UNet passes by "
+    "the step time and the matmul ceiling. diffusers is compiled with CUDA graphs and without "
+    "max-autotune, on other CPU cores while other sides are timed. The official code uses "
+    "PyTorch's fused attention instead of xformers."
 )
+_CALL_HEADER: Final = ("Call", "Range (calls)", "Kernels", "Replays")
+_START_LABELS: Final = _LABELS | {"demo-empty-cache": "DEMO, ours with an empty Triton cache"}
 
 
 def format_report(outcomes: Sequence[Outcome], settings: Settings) -> str:
@@ -66,6 +84,8 @@ def format_report(outcomes: Sequence[Outcome], settings: Settings) -> str:
     sections = [
         _describe_machine(rows, settings),
         _format_generation(rows, settings),
+        _format_untuned(rows),
+        _format_first_videos(rows),
         _format_training(rows),
         _format_table(["Comparison", "Result", "Target, at most"], [*_list_comparisons(rows)]),
         _format_outcomes(outcomes),
@@ -98,6 +118,21 @@ def _format_vram(row: Row) -> str:
     return "" if row["vram"] is None else f"{row['vram']:.1f} GiB"
 
 
+def _compute_median(calls: Sequence[Row], key: str = "call") -> float:
+    return statistics.median(call[key] for call in calls)
+
+
+def _list_call_cells(calls: Sequence[Row]) -> Cells:
+    """Return the median time of repeated calls, its range, and the launches of the last call."""
+    seconds, last = [call["call"] for call in calls], calls[-1]
+    return [
+        f"{'*' if last['is_projected'] else ''}{statistics.median(seconds):.2f} s",
+        f"{min(seconds):.2f} to {max(seconds):.2f} s ({len(calls)})" if len(calls) > 1 else "",
+        str(last["kernels"]),
+        str(last["replays"]),
+    ]
+
+
 def _describe_machine(rows: Sequence[Row], settings: Settings) -> str:
     lines = [
         f"{row['device']}, torch {row['torch']}, diffusers {row['diffusers']}, random weights. "
@@ -112,12 +147,13 @@ def _describe_machine(rows: Sequence[Row], settings: Settings) -> str:
 def _format_generation(rows: Sequence[Row], settings: Settings) -> str:
     workload = settings.workload
     lines = [
-        _list_generation_cells(rows, name, batch_size)
+        _list_generation_cells(rows, calls)
         for batch_size in (1, workload.large_batch)
         for name in _LABELS
+        if (calls := _find(rows, "call", name=name, batch_size=batch_size))
     ]
-    header = ["Side", "Batch", "Step", "Of ceiling", "Decoding", "Call", "VRAM", "Start to file"]
-    table = _format_table(header, [cells for cells in lines if any(cells[2:])])
+    header = ["Side", "Batch", "Step", "Of ceiling", "Decoding", *_CALL_HEADER, "VRAM"]
+    table = _format_table(header, lines)
     if not table:
         return ""
     title = (
@@ -125,27 +161,44 @@ def _format_generation(rows: Sequence[Row], settings: Settings) -> str:
         f"{workload.steps} steps, guidance scale {GUIDANCE_SCALE:g}, "
         f"{'float32' if settings.is_small else 'float16'}, peak reserved VRAM."
     )
-    note = _GENERATION_NOTE.format(projected_steps=workload.projected_steps)
-    return f"{title}\n\n{table}\n\n{_wrap(note)}"
+    return f"{title}\n\n{table}\n\n{_wrap(_GENERATION_NOTE)}"
 
 
-def _list_generation_cells(rows: Sequence[Row], name: str, batch_size: int) -> Cells:
-    measured = [""] * 5
-    for call in _find(rows, "call", name=name, batch_size=batch_size):
-        fraction = ""
-        for machine in _find(rows, "machine"):
-            rate = batch_size * machine["flops"][call["model"]] / call["step"]
-            fraction = f"{rate / machine['flops_per_second']:.0%}"
-        measured = [
-            f"{1000 * call['step']:.1f} ms",
-            fraction,
-            f"{1000 * call['decoding']:.0f} ms",
-            f"{'*' if call['is_projected'] else ''}{call['call']:.2f} s",
-            _format_vram(call),
-        ]
-    first_videos = _find(rows, "first video", name=name) if batch_size == 1 else []
-    start_to_file = "".join(f"{row['seconds']:.1f} s" for row in first_videos)
-    return [_LABELS[name], str(batch_size), *measured, start_to_file]
+def _list_generation_cells(rows: Sequence[Row], calls: Sequence[Row]) -> Cells:
+    first, step = calls[0], _compute_median(calls, "step")
+    fraction = ""
+    for machine in _find(rows, "machine"):
+        rate = first["batch_size"] * machine["flops"][first["model"]] / step
+        fraction = f"{rate / machine['flops_per_second']:.0%}"
+    return [
+        _LABELS[first["name"]],
+        str(first["batch_size"]),
+        f"{1000 * step:.1f} ms",
+        fraction,
+        f"{1000 * _compute_median(calls, 'decoding'):.0f} ms",
+        *_list_call_cells(calls),
+        _format_vram(first),
+    ]
+
+
+def _list_values(rows: Sequence[Row], key: str) -> list[Any]:
+    return list(dict.fromkeys(row[key] for row in rows))
+
+
+def _format_untuned(rows: Sequence[Row]) -> str:
+    lines = [
+        [f"{name}, {label}", *_list_call_cells(calls)]
+        for name in _list_values(_find(rows, "untuned"), "name")
+        for mode, label in (("cli", "ours"), ("plain", "without kernels and graphs"))
+        if (calls := _find(rows, "untuned", name=name, mode=mode))
+    ]
+    return _format_table(["One video", *_CALL_HEADER], lines)
+
+
+def _format_first_videos(rows: Sequence[Row]) -> str:
+    videos = _find(rows, "first video")
+    lines = [[_START_LABELS[row["name"]], f"{row['seconds']:.1f} s"] for row in videos]
+    return _format_table(["New process", "Start to file"], lines)
 
 
 def _format_training(rows: Sequence[Row]) -> str:
@@ -156,14 +209,18 @@ def _format_training(rows: Sequence[Row]) -> str:
             str(row["frames"]),
             f"{row['parameters'] / 1e6:.1f}M",
             f"{row['applied']} of {len(row['intervals'])}",
-            f"{row['batch_size'] / row['clips_per_second']:.3f} s",
-            f"{row['clips_per_second']:.2f}",
+            f"{row['step']:.3f} s",
+            f"{min(row['intervals']):.3f} to {max(row['intervals']):.3f} s",
+            f"{row['batch_size'] / row['step']:.2f}",
+            str(row["kernels"]),
             _format_vram(row),
+            f"{row['ram']:.1f} GiB",
         ]
         for name, label in _TRAINING_LABELS.items()
         for row in _find(rows, "training", name=name)
     ]
-    header = ["Side", "Batch", "Frames", "Trained", "Steps applied", "Step", "Clips/s", "VRAM"]
+    header = ["Side", "Batch", "Frames", "Trained", "Steps applied", "Step", "Range", "Clips/s"]
+    header += ["Kernels", "VRAM", "RAM"]
     if not lines:
         return ""
     title = "Training: whole optimizer steps, peak reserved VRAM."
@@ -171,29 +228,29 @@ def _format_training(rows: Sequence[Row]) -> str:
 
 
 def _list_comparisons(rows: Sequence[Row]) -> Iterator[Cells]:
-    for name, other, target in _CALL_RATIOS:
-        for ours in _find(rows, "call", name=name):
-            for theirs in _find(rows, "call", name=other, batch_size=ours["batch_size"]):
-                label = f"Call at batch size {ours['batch_size']}: {name} / {other}"
-                yield label, f"{ours['call'] / theirs['call']:.2f}", target
+    for name, other, single, batched in _CALL_RATIOS:
+        for size in sorted(_list_values(_find(rows, "call", name=name), "batch_size")):
+            if theirs := _find(rows, "call", name=other, batch_size=size):
+                ours = _find(rows, "call", name=name, batch_size=size)
+                ratio = _compute_median(ours) / _compute_median(theirs)
+                label = f"Call at batch size {size}: {name} / {other}"
+                yield label, f"{ratio:.2f}", single if size == 1 else batched
+    for name in _list_values(_find(rows, "untuned", mode="plain"), "name"):
+        ours, plain = (_find(rows, "untuned", name=name, mode=mode) for mode in ("cli", "plain"))
+        yield f"{name}: ours / plain", f"{_compute_median(ours) / _compute_median(plain):.2f}", "1"
     for name, cache, target in (("demo-empty-cache", "empty", "+15 s"), ("demo", "filled", "+2 s")):
-        for fused in _find(rows, "first video", name=name):
-            for unfused in _find(rows, "first video", name="demo-unfused"):
-                label = f"Start to file, {cache} Triton cache: fused - unfused"
-                yield label, f"{fused['seconds'] - unfused['seconds']:+.1f} s", target
+        for ours in _find(rows, "first video", name=name):
+            for plain in _find(rows, "first video", name="demo-plain"):
+                label = f"Start to file, {cache} Triton cache: ours - plain"
+                yield label, f"{ours['seconds'] - plain['seconds']:+.1f} s", target
     for row in _find(rows, "error"):
-        label = f"Error against float32: fused {row['fused']:.2e} / unfused {row['unfused']:.2e}"
-        yield label, f"{row['fused'] / row['unfused']:.2f}" if row["unfused"] else "", "1.5"
-    for row in _find(rows, "untuned"):
         fused, unfused = row["fused"], row["unfused"]
-        label = (
-            f"{row['name']}, {row['steps']} steps: fused {fused:.2f} s / unfused {unfused:.2f} s"
-        )
-        yield label, f"{fused / unfused:.2f}", "1"
+        label = f"{row['name']}, error against float32: fused {fused:.2e} / unfused {unfused:.2e}"
+        yield label, f"{fused / unfused:.2f}" if unfused else "", str(row["target"])
     for name, other, target in _TRAINING_RATIOS:
         for ours in _find(rows, "training", name=name):
             for theirs in _find(rows, "training", name=other):
-                ratio = theirs["clips_per_second"] / ours["clips_per_second"]
+                ratio = ours["step"] / ours["batch_size"] / (theirs["step"] / theirs["batch_size"])
                 yield f"Time per clip: {name} / {other}", f"{ratio:.2f}", target
 
 
@@ -204,7 +261,7 @@ def _format_outcomes(outcomes: Sequence[Outcome]) -> str:
     lines += [
         f"{outcome.side}: The frames contain NaN or infinity, so its times may be too low."
         for outcome in outcomes
-        if _find(outcome.rows, "call", is_finite=False)
+        if not all(row.get("is_finite", True) for row in outcome.rows)
     ]
     lines += [
         f"{outcome.side}: {outcome.status}. {outcome.detail}".strip()

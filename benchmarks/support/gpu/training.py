@@ -18,6 +18,7 @@ import torch
 
 from demo_t2v import cli
 from support.gpu.clock import reset_peak_vram
+from support.gpu.counters import start_counting
 from support.gpu.session import Session
 from support.gpu.settings import ROOT, Settings
 from support.gpu.steps import (
@@ -54,8 +55,15 @@ def _train(timer: StepTimer, settings: Settings, arguments: Sequence[str]) -> No
         config = call["config"]
         trained = [weight for weight in call["task"].model.parameters() if weight.requires_grad]
         sizes = (config.batch_size, config.num_frames, sum(map(torch.numel, trained)))
-        return train(**call | {"on_step": lambda _: timer.count_step(*sizes)})
+        on_start = call["on_start"]
 
+        def start(step: int) -> None:
+            on_start(step)
+            timer.start()
+
+        return train(**call | {"on_start": start, "on_step": lambda _: timer.count_step(*sizes)})
+
+    start_counting()
     trainer.train = train_with_timer
     shutil.copytree(ROOT / "data/webvid", "data/webvid")
     reset_peak_vram()
@@ -63,7 +71,7 @@ def _train(timer: StepTimer, settings: Settings, arguments: Sequence[str]) -> No
     cli.main()
 
 
-def time_recipe(session: Session) -> None:
+def time_recipe(session: Session, fused: bool) -> None:
     session.require("torchvision", "deepspeed")
     require_deepspeed_compiler(session)
     from torchvision.models.optical_flow import raft_small
@@ -83,6 +91,7 @@ def time_recipe(session: Session) -> None:
         *("--config", str(ROOT / "configs/t2v_train_deepspeed.yaml")),
         f"pretrained={model}",
         "raft_weights=raft.pth",
+        f"fused_kernels={str(fused).lower()}",
         f"deepspeed_config={write_deepspeed_config(settings, ROOT)}",
         "num_steps=400",  # the check of the free disk space counts the run's checkpoints
     ]
@@ -91,10 +100,12 @@ def time_recipe(session: Session) -> None:
         arguments += [f"num_frames={workload.frames}", f"resolution={workload.resolution}"]
         arguments += ["stop_grad_index=0"]
         import_module("deepspeed.comm.torch").build_shm_op = lambda: None  # needs a compiler
-    _train(StepTimer(session, "recipe", warm_up=1, settling=1, timed=2), settings, arguments)
+    name = "recipe" if fused else "recipe-unfused"
+    timer = StepTimer(session, name, warm_up=1, settling=1, timed=2, fused=fused)
+    _train(timer, settings, arguments)
 
 
-def time_lora(session: Session, gigabytes: int) -> None:
+def time_lora(session: Session, name: str, gigabytes: int, fused: bool) -> None:
     session.require("peft")
     from support.gpu.models import save_base_model
 
@@ -106,8 +117,9 @@ def time_lora(session: Session, gigabytes: int) -> None:
         f"num_frames={frames}",
         f"mixed_precision={get_lora_precision(settings)}",
         "gradient_checkpointing=true",
+        f"fused_kernels={str(fused).lower()}",
     ]
-    _train(make_lora_timer(session, f"lora-{gigabytes}gb"), settings, arguments)
+    _train(make_lora_timer(session, name, gigabytes, fused), settings, arguments)
 
 
 def time_tiny_lora(session: Session) -> None:

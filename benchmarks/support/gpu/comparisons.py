@@ -1,4 +1,4 @@
-"""Compare the fused kernels with PyTorch's, in accuracy and on work that they are not tuned for."""
+"""Compare our defaults with plain PyTorch, in accuracy and on work that they are not tuned for."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from demo_t2v.loaders.lora.demo import add_lora
 from demo_t2v.pipeline import DemoPipeline
 from support.gpu.calls import time_call, warm_up
 from support.gpu.clock import reset_peak_vram
-from support.gpu.generation import get_call_options, set_fused_kernels, wrap_ours
+from support.gpu.counters import check_kernels, start_counting
+from support.gpu.generation import get_call_options, wrap_ours
 from support.gpu.models import build_pipeline, get_dtype
 from support.gpu.session import Session
-from support.gpu.settings import PROMPT
+from support.gpu.settings import PROMPT, ROUNDS
 
 
 def _predict_first_step(pipeline: DemoPipeline, **options: Any) -> Tensor:
@@ -42,8 +43,9 @@ def measure_error(session: Session) -> None:
     positive, negative = pipeline.encode_prompt(PROMPT, negative_prompt="")
     options = get_call_options(session.settings)
     results = {}
-    for name, fused in (("fused", True), ("unfused", False)):
-        set_fused_kernels(pipeline, fused)
+    modes = {"fused": pipeline.enable_fused_kernels, "unfused": pipeline.disable_fused_kernels}
+    for name, select in modes.items():
+        select()
         results[name] = _predict_first_step(
             pipeline, prompt_embeds=positive, negative_prompt_embeds=negative, **options
         )
@@ -59,7 +61,8 @@ def measure_error(session: Session) -> None:
         name: float((result - expected).norm() / expected.norm())
         for name, result in results.items()
     }
-    session.report("error", "error", **errors)
+    session.report("error", "A guided step", target=1.5, **errors)
+    check_kernels(session.settings)
 
 
 def _to_float32(tensor: Tensor) -> Tensor:
@@ -69,30 +72,30 @@ def _to_float32(tensor: Tensor) -> Tensor:
 def _time_with_and_without(
     session: Session, name: str, pipeline: DemoPipeline, steps: int, **options: Any
 ) -> None:
-    generate = wrap_ours(pipeline, **options)
-    for fused in (True, False):
-        set_fused_kernels(pipeline, fused)
-        warm_up(generate, 1, steps)
-    times = {}
+    """Alternate whole short calls, in which a graph's capture weighs more than in a full call."""
+    modes = {mode: wrap_ours(pipeline, mode, **options) for mode in ("cli", "plain")}
+    warm_up(modes["cli"], 1, steps)
+    warm_up(modes["plain"], 1)
     with session.turn():
-        for label, fused in (("fused", True), ("unfused", False)):
-            set_fused_kernels(pipeline, fused)
-            warm_up(generate, 1)
-            times[label] = sum(time_call(generate, session.settings, 1, steps)["intervals"])
-        session.report("untuned", name, steps=steps, **times)
+        for _ in range(ROUNDS):
+            for mode, generate in modes.items():
+                times = time_call(generate, session.settings, 1, steps)
+                times |= {"call": sum(times["intervals"]), "is_projected": False}
+                session.report("untuned", f"{name}, {steps} steps", mode=mode, **times)
         reset_peak_vram()
 
 
 def time_untuned(session: Session) -> None:
     settings = session.settings
-    steps = settings.workload.projected_steps
+    start_counting()
+    steps = settings.workload.short_steps
     options = get_call_options(settings)
     pipeline = build_pipeline(settings, motion=True)
 
     width, height, frames = (48, 32, 3) if settings.is_small else (576, 320, 24)
     wide = {"width": width, "height": height, "num_frames": frames, "window_frames": frames}
     name = f"{width}x{height}, {frames} frames"
-    _time_with_and_without(session, name, pipeline, steps, **options | wide)
+    _time_with_and_without(session, name, pipeline, settings.workload.large_steps, **options | wide)
 
     timeline = {0: "it walks", settings.workload.frames // 2: "it jumps"}
     _time_with_and_without(session, "Timeline", pipeline, steps, motion_prompt=timeline, **options)
@@ -108,3 +111,4 @@ def time_untuned(session: Session) -> None:
     add_lora(pipeline.unet, pipeline.motion_encoder, "network")
     pipeline.unet.eval()
     _time_with_and_without(session, "LoRA on all layers", pipeline, steps, **options)
+    check_kernels(settings)
