@@ -5,11 +5,11 @@ import os
 import subprocess
 from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import psutil
 import pytest
+import torch
 from support.gpu import calls
 from support.gpu.counters import check_kernels
 from support.gpu.scheduler import Outcome, run_sides
@@ -18,6 +18,7 @@ from support.gpu.sides import SIDES, Side
 from support.gpu.tables import format_report
 
 from demo_t2v.models import fused_kernels
+from demo_t2v.models.kernel_dispatch import Kernels
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.reference_packages import FOLDER as REFERENCES
 
@@ -164,11 +165,12 @@ def test_compiling_side_runs_during_another_turn(settings: Settings) -> None:
     assert [outcome.status for outcome in outcomes] == ["finished"] * 2
 
 
-@pytest.mark.parametrize("failures", [[], [False, True]])
+@pytest.mark.parametrize("failures", [[], [None, "no compiler"]])
 def test_side_fails_on_a_gpu_if_it_fell_back_to_pytorch(
-    failures: list[bool], monkeypatch: pytest.MonkeyPatch
+    failures: list[str | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tested = {index: SimpleNamespace(has_failed=failed) for index, failed in enumerate(failures)}
+    device = torch.device("cpu")
+    tested = {text: Kernels(device, torch.float16, failure=text) for text in failures}
     monkeypatch.setattr(fused_kernels, "_tested", tested)
     with pytest.raises(RuntimeError, match="measured PyTorch"):
         check_kernels(Settings("cuda", "", None))

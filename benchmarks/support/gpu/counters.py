@@ -34,6 +34,7 @@ def check_kernels(settings: Settings) -> None:
     """Fail a side on a GPU unless its kernels ran. Call this last, so that no result is lost."""
     from demo_t2v.models.fused_kernels import _tested
 
-    has_failed = not _tested or any(kernels.has_failed for kernels in _tested.values())
-    if has_failed and not settings.is_small:
-        raise RuntimeError("The fused kernels failed or never ran, so this side measured PyTorch.")
+    failures = [kernels.failure for kernels in _tested.values() if kernels.has_failed]
+    if (failures or not _tested) and not settings.is_small:
+        reason = failures[0] if failures else "they never ran"
+        raise RuntimeError(f"This side measured PyTorch instead of the fused kernels ({reason}).")
