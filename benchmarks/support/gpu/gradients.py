@@ -61,7 +61,7 @@ def _compute_gradients(settings: Settings, is_lora: bool, mode: Mode) -> Tensor:
         nn.Module.float(unet)
     unet.eval()  # no dropout
     unet.enable_gradient_checkpointing()
-    unet.fused_kernels = mode == "fused"
+    unet.fused_kernels = unet.trains_with_kernels = mode == "fused"
 
     torch.manual_seed(0)
     device, size = settings.device, unet.config.sample_size

@@ -7,7 +7,7 @@ Each function is the plain PyTorch form, which is the reference. While the kerne
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import torch
 from diffusers.models.attention_dispatch import _AttentionBackendRegistry
@@ -24,7 +24,7 @@ from demo_t2v.models.kernel_dispatch import get_active_kernels, has_hooks, has_k
 from demo_t2v.models.weight_copies import get_copy
 
 _PLAIN_CONVS: Final = (nn.Conv2d, SpatialConv, FrameConv)
-_POINTWISE: Final = ((1, 1), (1, 1), (0, 0), 1)
+_1X1: Final = ((1, 1), (1, 1), (0, 0), 1)
 """The kernel size, stride, padding and groups of a convolution that is a linear layer."""
 
 
@@ -143,23 +143,15 @@ def is_attention_backend_chosen() -> bool:
     return name != "native" or not is_unrestricted
 
 
-def convolve_before_bias(conv: nn.Module, x: Tensor) -> tuple[Tensor, Tensor | None]:
+def convolve_before_bias(conv: Any, x: Tensor) -> tuple[Tensor, Tensor | None]:
     """Apply `conv` to x (N, C, H, W), and return the result and any bias that is still to be added.
 
     PyTorch adds the bias of a cuDNN convolution in a second pass over the output, whereas the next
     kernel can add it for free. A layer with a hook or special weights runs as it is.
     """
-    kernels = get_active_kernels()
-    if kernels is None or has_hooks(conv):
-        return conv(x), None
-    if type(conv) not in _PLAIN_CONVS:
-        own = getattr(conv, "convolve_before_bias", None)  # see `models.lora_layers`
-        return (conv(x), None) if own is None else own(x)
-    assert isinstance(conv, nn.Conv2d | nn.Conv3d)
-    if conv.padding_mode != "zeros" or not kernels.can_read(conv.weight):
-        return conv(x), None
-    if (conv.kernel_size, conv.stride, conv.padding, conv.groups) == _POINTWISE:
-        return F.linear(x.movedim(1, -1), conv.weight.flatten(1), conv.bias).movedim(-1, 1), None
+    if not _is_plain_conv(conv):
+        has_own = get_active_kernels() and hasattr(conv, "convolve_before_bias")  # with a LoRA
+        return conv.convolve_before_bias(x) if has_own else (conv(x), None)
     weight = conv.weight.squeeze(-1) if isinstance(conv, FrameConv) else conv.weight
     # cuDNN needs the weight in the layout of the activations.
     weight = get_copy(conv, partial(weight.contiguous, memory_format=torch.channels_last))
@@ -167,10 +159,20 @@ def convolve_before_bias(conv: nn.Module, x: Tensor) -> tuple[Tensor, Tensor | N
     return y, conv.bias
 
 
-def convolve(conv: nn.Module, x: Tensor) -> Tensor:
-    """Apply `conv` to x (N, C, H, W) as `convolve_before_bias` does, and add the bias."""
+def convolve(conv: Any, x: Tensor) -> Tensor:
+    """Apply `conv` to x (N, C, H, W), including its bias. See `convolve_before_bias`."""
+    if _is_plain_conv(conv) and (conv.kernel_size, conv.stride, conv.padding, conv.groups) == _1X1:
+        return F.linear(x.movedim(1, -1), conv.weight.flatten(1), conv.bias).movedim(-1, 1)
     y, bias = convolve_before_bias(conv, x)
     return y if bias is None else y + bias.to(y.dtype)[:, None, None]
+
+
+def _is_plain_conv(conv: Any) -> bool:
+    """Return True if the kernels are active, and the layer has no LoRA, hook or special weights."""
+    kernels = get_active_kernels()
+    if kernels is None or type(conv) not in _PLAIN_CONVS or has_hooks(conv):
+        return False
+    return conv.padding_mode == "zeros" and kernels.can_read(conv.weight)
 
 
 class GroupNorm(nn.GroupNorm):
