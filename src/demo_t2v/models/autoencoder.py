@@ -18,7 +18,7 @@ def prepare_vae(vae: AutoencoderKL | None) -> None:
     if isinstance(vae, nn.Module):
         use_subpixel_convs(vae)
         use_fused_layers(vae)
-        vae.fused_kernels = getattr(vae, "fused_kernels", None)
+        vars(vae).setdefault("fused_kernels", None)
         _fix_modelscope_tile_size(vae)
 
 

@@ -7,7 +7,7 @@ Each function is the plain PyTorch form, which is the reference. While the kerne
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 import torch
 from diffusers.models.attention_dispatch import _AttentionBackendRegistry
@@ -84,7 +84,7 @@ def add_linear(
     return torch.add(residual, F.linear(x, weight, bias), alpha=scale)
 
 
-def can_fuse(layer: nn.Module) -> bool:
+def can_fuse(layer: nn.Module) -> TypeGuard[Linear]:
     """Return True if an operation may read a linear layer's weights instead of calling the layer.
 
     That needs active kernels without gradients, and a layer with no LoRA, hook or special weights.
