@@ -37,6 +37,7 @@ IN_PROSE: Names = {
             *("speed_calibration", "set_adapters", "disable_lora", "enable_lora_hotswap"),
             *("enable_group_offload", "enable_model_cpu_offload", "set_progress_bar_config"),
             *("enable_lora", "delete_adapters", "enable_fused_kernels", "disable_fused_kernels"),
+            *("enable_cuda_graphs", "disable_cuda_graphs"),
         )
     },
     **{
