@@ -163,17 +163,17 @@ def test_changed_lora_takes_effect(pipe, seen, change, when):
 
 @pytest.mark.parametrize("target", ["weights", "embeddings"])
 def test_values_that_a_callback_overwrites_take_effect(pipe, seen, target):
+    def flip(pipe):
+        if target == "embeddings":
+            pipe.call_state.denoiser.prompt_embeds.content.neg_()
+            return
+        for name, weight in pipe.unet.named_parameters():
+            if name.endswith(("to_v.weight", "conv2.weight")):  # which a call may copy
+                weight.data.neg_()
+
     def run(pipe, changes=True):
         pipe = copy.deepcopy(pipe)
-        positive, negative = pipe.encode_prompt("a car falls", negative_prompt="")
-        tensors = [positive.content, positive.motion]
-        if target == "weights":  # those of which a call without a callback keeps copies
-            weights = pipe.unet.named_parameters()
-            tensors = [w for name, w in weights if name.endswith(("to_v.weight", "conv2.weight"))]
-        flip = after_step(2, lambda _: [tensor.data.neg_() for tensor in tensors if changes])
-        embeddings = {"prompt_embeds": positive, "negative_prompt_embeds": negative}
-        options = {"generator": torch.Generator().manual_seed(0), "output_type": "latent"}
-        return pipe(**embeddings, **options, callback_on_step_end=flip).frames
+        return latents_of(pipe, callback_on_step_end=after_step(2, flip if changes else id))
 
     actual = run(pipe)
     assert seen["replays"] == STEPS - 1

@@ -14,6 +14,7 @@ from itertools import product
 from types import SimpleNamespace
 
 import torch
+from torch.utils.checkpoint import checkpoint
 
 from demo_t2v.models import ops
 from demo_t2v.models.kernel_dispatch import Kernels
@@ -176,6 +177,10 @@ def interpret(has_gradients):
     kernels = CountingKernels(device, dtype, has_gradients)
     with kernels.activate():
         unet_errors["kernels"] = relative_error(run_unet(unet, has_gradients), expected)
+    if has_gradients:  # the recomputation ends early, inside the kernel that saves last
+        x = torch.randn(3, 4, dtype=dtype, requires_grad=True)
+        with kernels.activate():
+            checkpoint(ops.geglu, x, use_reentrant=False).sum().backward()
     found = {"cases": errors, "failure": failure, "unet": unet_errors, "counts": +kernels.counts}
     return found | {"unsupported": run_unsupported_shapes(CountingKernels(device, dtype))}
 

@@ -305,3 +305,26 @@ def test_plain_peft_has_the_same_keys_and_generates_the_same_latents():
     with forbid_peft():
         torch.testing.assert_close(denoise(ours), expected, atol=1e-4, rtol=1e-4)
     assert not torch.allclose(denoise(make_pipeline()), expected, atol=1e-2)
+
+
+def test_circular_padding_matches_peft():
+    ours, theirs, x = make_layers("spatial")
+    for module in (*ours.modules(), *theirs.modules()):
+        if isinstance(module, nn.Conv2d):
+            module.padding_mode = "circular"
+    torch.testing.assert_close(ours(x), theirs(x))
+
+
+@both_kinds
+def test_second_derivatives_are_refused_instead_of_wrong(kind):
+    ours, _, x = make_layers(kind)
+    x.requires_grad_()
+    with pytest.raises(RuntimeError, match="inject_adapter_in_model"):
+        torch.autograd.grad(ours(x).square().sum(), x, create_graph=True)
+
+
+@both_kinds
+def test_function_transforms_match_peft(kind):
+    ours, theirs, x = make_layers(kind)
+    actual, expected = (torch.func.jvp(layer, (x,), (x.cos(),)) for layer in (ours, theirs))
+    torch.testing.assert_close(actual, expected)

@@ -128,7 +128,7 @@ def _end_capture(graph: torch.cuda.CUDAGraph) -> None:
         graph.capture_end()
     except RuntimeError as error:
         raise CaptureError(
-            "Capturing a CUDA graph failed, which happens if another thread synchronizes the GPU "
+            "Capturing a CUDA graph failed, for example because a thread synchronized the GPU "
             f"({summarize_error(error)}). Start again with --no-cuda-graphs, or in Python without "
             "`enable_cuda_graphs()`."
         ) from error

@@ -1,7 +1,7 @@
 """What one sampling loop derives from the UNet: CUDA graphs and rearranged copies of weights.
 
-Both only save time, so the loop gives the same result if it has to run without them. A graph
-freezes everything except the values of its inputs and weights. The embeddings are inputs.
+Both only save time, so a loop that loses them to another call or a lack of memory keeps its result.
+A graph freezes everything except the values of its inputs and weights. The embeddings are inputs.
 """
 
 from __future__ import annotations

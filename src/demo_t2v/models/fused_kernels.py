@@ -1,6 +1,6 @@
 """Turn on the Triton kernels for a forward pass, if the model, the GPU and a self-test allow it.
 
-The choice never depends on a timing, so a seed gives the same video every time.
+The choice never depends on a timing, so the same call gives the same video every time.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ def find_kernels(
     """
     choice = getattr(model, "fused_kernels", False)
     if torch.compiler.is_compiling() or choice is False:
+        return None
+    if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
         return None
     has_gradients = torch.is_grad_enabled()
     if has_gradients and not getattr(model, "trains_with_kernels", False):

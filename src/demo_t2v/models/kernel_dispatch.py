@@ -67,7 +67,8 @@ class Kernels:
         try:
             return getattr(import_module("demo_t2v.kernels"), name)(*args)
         except Exception as error:  # Triton, its compilers and its cache raise many kinds
-            if is_out_of_memory(error):
+            # Gradient checkpointing ends a recomputation with an exception.
+            if is_out_of_memory(error) or type(error).__module__ == "torch.utils.checkpoint":
                 raise
             self.failure = summarize_error(error)
             if self.has_gradients:

@@ -15,7 +15,6 @@ from typing import Any, Final
 import torch
 from peft.tuners.lora import layer as peft_layers
 from torch import Tensor, nn
-from torch.autograd.function import once_differentiable
 from torch.nn import functional as F
 
 from demo_t2v.models import ops
@@ -107,6 +106,8 @@ def _list_plain_loras(layer: Any) -> list[_Lora]:
     """
     if torch.compiler.is_compiling() or layer.disable_adapters or layer.merged:
         return []
+    if torch._C._are_functorch_transforms_active():  # torch has no public check
+        return []
     children = layer._modules
     base, downs = children["base_layer"], children["lora_A"]._modules
     if not _is_plain(base) or (torch.is_grad_enabled() and _is_trainable(base)):
@@ -136,7 +137,8 @@ def _is_trainable(layer: Any) -> bool:
 def _is_plain(layer: nn.Module) -> bool:
     """Return False for a layer that is quantized, or that offloading or sharding has to see run."""
     has_plain_weight = type(layer._parameters.get("weight")) in _PLAIN_TENSORS
-    return has_plain_weight and type(layer) in _PLAIN_LAYERS and not _is_hooked(layer)
+    is_plain = type(layer) in _PLAIN_LAYERS and vars(layer).get("padding_mode", "zeros") == "zeros"
+    return has_plain_weight and is_plain and not _is_hooked(layer)
 
 
 def _is_hooked(layer: nn.Module) -> bool:
@@ -186,6 +188,15 @@ def _backpropagate_base(dy: Tensor, weight: Tensor, base: nn.Module) -> Tensor:
     return torch.mm(dy, weight)
 
 
+def _refuse_second_derivatives() -> None:
+    """Raise at once, because `autograd.grad` can bypass the check of `once_differentiable`."""
+    if torch.is_grad_enabled():
+        raise RuntimeError(
+            "This LoRA's layers have no second derivatives. To use `create_graph=True`, add the "
+            "LoRA with `peft.inject_adapter_in_model`."
+        )
+
+
 class _LinearWithUpdate(torch.autograd.Function):
     """A frozen layer and one LoRA as a single autograd node. Autograd casts its gradients."""
 
@@ -199,8 +210,8 @@ class _LinearWithUpdate(torch.autograd.Function):
         return y.view(*x.shape[:-1], y.shape[1]).detach()
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, dy: Tensor) -> tuple[Tensor | None, ...]:
+        _refuse_second_derivatives()
         rows, low, down, up = ctx.saved_tensors
         dy_rows = dy.reshape(-1, dy.shape[-1])
         dlow, dup = _backpropagate_up(dy_rows, low, up, ctx.scale)
@@ -241,8 +252,8 @@ class _AddConvUpdate(torch.autograd.Function):
         return y
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, dy: Tensor) -> tuple[Tensor | None, ...]:
+        _refuse_second_derivatives()
         x, low, down, up = ctx.saved_tensors
         dlow, dup = _backpropagate_up(_as_rows(dy), low, up, ctx.scale)
         dlow = _cast(dlow, x.dtype).view(len(dy), *dy.shape[2:], -1).permute(0, 3, 1, 2)

@@ -171,6 +171,7 @@ class PreviewGenerator:
         pipeline: DemoPipeline = task.build_pipeline()  # type: ignore[attr-defined]
         pipeline.set_progress_bar_config(disable=True)
         config = self._config
+        pipeline.vae.fused_kernels = config.fused_kernels
         precision = PRECISIONS[config.mixed_precision]
         try:
             with torch.autocast(pipeline.device.type, precision, enabled=precision is not None):

@@ -148,7 +148,7 @@ class DenoiserTrainConfig(TrainConfig):
 
     Each of several datasets gets a subfolder."""
     fused_kernels: bool | None = None
-    """Use Triton kernels in the UNet on NVIDIA GPUs, except with FSDP or ZeRO-3. If unset,
+    """Use Triton kernels on NVIDIA GPUs, except in a UNet that FSDP or ZeRO-3 shards. If unset,
     automatic."""
     encode_in_step: bool = False
     """Run the VAE on each micro-batch instead of in the data loader. Not with `latents`."""

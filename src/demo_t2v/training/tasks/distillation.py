@@ -63,6 +63,7 @@ class DistillationTask(DenoiserTask):
         _warn_about_unused_keys(config)
         super().__init__(config, base_name)
         self.teacher = DemoPipeline.from_pretrained(config.base, dtype=torch.float32)
+        self.teacher.unet.fused_kernels = config.fused_kernels
         for network in self.teacher.components.values():
             if isinstance(network, torch.nn.Module):
                 network.requires_grad_(False).eval()
