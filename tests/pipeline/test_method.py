@@ -95,7 +95,7 @@ def test_validation_loss_is_the_mean_over_all_clips(world: int) -> None:
         engine: Any = SimpleNamespace(
             task=task, device="cpu", module=nn.Identity(), world=world, rank=rank,
             compute_loss=lambda number: (losses[number], {}),
-            mean_across_ranks=lambda total: [total.item()],
+            mean_across_ranks=lambda total: [total.item()], gather_messages=lambda text: [text],
         )  # fmt: skip
         totals.append(compute_validation_loss(engine)["validation_loss"])
     assert sum(totals) / world == pytest.approx(3)

@@ -5,9 +5,13 @@ import os
 import shutil
 import tracemalloc
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
+import torch
 from PIL import Image
+from torch import nn
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips.decoded import decode_videos
@@ -20,6 +24,7 @@ from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.samples import open_samples
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
+from demo_t2v.training.validation import compute_validation_loss
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
 from helpers.systems import needs_symlinks
@@ -56,6 +61,32 @@ def test_validation_loss_depends_only_on_the_weights(flat_folder: Path, tmp_path
     assert [json.loads(line)["validation_loss"] for line in stored] == [
         line["validation_loss"] for line in lines
     ]
+
+
+def test_validation_terms_do_not_depend_on_their_weights(flat_folder: Path, tmp_path: Path) -> None:
+    records = []
+    for weight in (0, 5):
+        keys = {"validation_clips": 2, "lr": 1e-30, "num_steps": 1, "video_motion_weight": weight}
+        config = adapter_training(flat_folder, tmp_path / str(weight), **keys)
+        records += train(make_task(config), config)
+    without, with_term = records
+    diffusion, term = with_term["validation_diffusion"], with_term["validation_video_motion"]
+    assert term > 0
+    assert without["validation_loss"] == without["validation_diffusion"] == pytest.approx(diffusion)
+    assert with_term["validation_loss"] == pytest.approx(diffusion + 5 * term)
+
+
+def test_rank_with_only_images_reduces_the_terms_of_the_other_ranks() -> None:
+    """Ranks that reduce different numbers of values would hang."""
+    engine: Any = SimpleNamespace(
+        task=SimpleNamespace(held_out=2, held_out_batch=lambda number: number),
+        module=nn.Identity(), world=2, rank=0,
+        compute_loss=lambda _: (torch.tensor(1.0), {"diffusion": torch.tensor(1.0)}),
+        gather_messages=lambda own: [own, "loss diffusion text_motion"],
+        mean_across_ranks=lambda *own: [(a + b) / 2 for a, b in zip(own, (5, 3, 4), strict=True)],
+    )  # fmt: skip
+    expected = {"validation_loss": 3, "validation_diffusion": 2, "validation_text_motion": 2}
+    assert compute_validation_loss(engine) == expected
 
 
 def write_table(folder: Path, problem: str, frames: int = 4) -> dict[str, object]:

@@ -126,6 +126,11 @@ class LossTerm:
     in_distillation: bool = False
     """True if `DistillationTask.loss` computes its own form of the term."""
 
+    @property
+    def name(self) -> str:
+        """The name under which the unweighted term is logged."""
+        return self.weight_key.removesuffix("_weight")
+
     def __post_init__(self) -> None:
         if Needs.FLOW in self.needs:  # the flow of a single frame is empty, and its mean is NaN
             object.__setattr__(self, "needs", self.needs | Needs.VIDEO)
@@ -238,7 +243,7 @@ class Objective:
             applies = is_video or Needs.VIDEO not in term.needs
             value = term.compute(inputs) if applies else total.new_zeros(())
             total = total + weight * value
-            metrics[term.weight_key.removesuffix("_weight")] = value.detach()
+            metrics[term.name] = value.detach()
         # Another rank may use the maps that the terms have skipped for this batch.
         return attach_to_graph(total, output.attention_maps), metrics
 

@@ -25,6 +25,7 @@ from demo_t2v.training.data.prefetch import DataStalledError
 from demo_t2v.training.deepspeed_json import list_deepspeed_keys
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.metrics import read_records
+from demo_t2v.training.non_finite import NonFiniteTerms
 
 _TICK_SECONDS: Final = 0.25
 
@@ -133,6 +134,7 @@ def explain_stop(
     checkpoints: CheckpointManager,
     resume: Resume,
     trained: bool,
+    non_finite: NonFiniteTerms,
 ) -> tuple[str, int] | None:
     """Return an error message and exit code for a failed run, or None if the run succeeded.
 
@@ -155,35 +157,43 @@ def explain_stop(
     if ending.failed:
         return f"{stopped} because another process failed. You can {format_resume_hint()}.", 1
     problem = f"The loss is not finite after step {state.step}"
+    first = state.step - state.bad + 1
     if state.bad:
-        first = state.step - state.bad + 1
         problem = f"The loss or gradient was not finite in steps {first} to {state.step}"
         if state.bad >= config.max_bad_steps:
             problem += " (max_bad_steps)"
+        if terms := non_finite.describe(first):
+            problem += f". {terms}"
     if checkpoints.has_diverged:
         if isinstance(config, MotionTokenTrainConfig):  # another rate starts a new run
             return f"{problem}. Run again with --lr below {config.lr:g}.", 1
         losses = _compare_losses(checkpoints.run, checkpoints.find("auto"))
         return f"{problem}. {_suggest_lower_rate(config)} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained and not _has_finished_with_updates(state, config):
+        fix = non_finite.suggest_fix(first)
         if config.mixed_precision == "fp16":
             is_in_json = list_deepspeed_keys(config, "fp16.enabled", "bf16.enabled")
             where = f" in {config.deepspeed_config}" if is_in_json else ""
+            fix = fix or "If that does not help, the clips or the initial weights are corrupt."
             return (
                 f"{problem}. The values may exceed the range of fp16, so try bf16 or dynamic loss "
-                f"scaling{where}. If that does not help, the clips or the initial weights are "
-                "corrupt."
+                f"scaling{where}. {fix}"
             ), 1
-        return f"{problem}. Either the clips or the initial weights are corrupt.", 1
+        return f"{problem}. {fix or 'Either the clips or the initial weights are corrupt.'}", 1
     if state.step < config.num_steps:
         return (
             f"{problem}. The loss is finite on other clips, so you can {format_resume_hint()}.",
             1,
         )
     if 2 * state.all_skipped > state.step:
-        return (
+        problem = (
             f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
-            f"was not finite. The weights are saved in {checkpoints.find('auto')}. To start over, "
+            "was not finite"
+        )
+        if terms := non_finite.describe(1):
+            problem += f". {terms}"
+        return (
+            f"{problem}. The weights are saved in {checkpoints.find('auto')}. To start over, "
             f"rename {checkpoints.run.get_folder_to_rename()}."
         ), 1
     if state.idle == state.step:

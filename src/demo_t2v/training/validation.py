@@ -6,6 +6,7 @@ from math import isfinite
 from typing import Any, Protocol, runtime_checkable
 
 import torch
+from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 
 from demo_t2v.core.progress import report_phase
@@ -25,15 +26,16 @@ class TaskWithValidation(Protocol):
 
 
 def compute_validation_loss(engine: Engine) -> dict[str, float]:
-    """Return the mean validation loss, or {} if there are no validation clips (collective).
+    """Return the mean loss and its unweighted terms, or {} without validation clips (collective).
 
     Noise and timesteps are fixed, so the loss depends only on the weights. If it rises while the
-    training loss falls, the model is overfitting.
+    training loss falls, the model is overfitting. As in training, a clip to which a term does not
+    apply counts as 0.
     """
     task = engine.task
     if not isinstance(task, TaskWithValidation) or not task.held_out:
         return {}
-    total = torch.zeros((), device=engine.device)
+    totals: dict[str, Tensor | float] = {}
     engine.module.eval()
     with torch.no_grad(), report_phase("validating", task.held_out) as advance:
         for first in range(0, task.held_out, engine.world):
@@ -41,13 +43,20 @@ def compute_validation_loss(engine: Engine) -> dict[str, float]:
             # gathered collectively.
             number = first + engine.rank
             torch.manual_seed(number)  # the distillation loss samples random conditions
-            loss, _ = engine.compute_loss(task.held_out_batch(number % task.held_out))
+            loss, terms = engine.compute_loss(task.held_out_batch(number % task.held_out))
             weight = 1 if number < task.held_out else 0  # any other pass repeats a batch
-            total += weight * loss
+            for name, value in {"loss": loss, **terms}.items():
+                totals[name] = totals.get(name, 0.0) + weight * value.float()
             advance(engine.world)
     engine.module.train()
     for module in engine.module.modules():
         if isinstance(module, FSDPModule):
             module.reshard()  # normally done by the backward pass
-    mean = engine.mean_across_ranks(total)[0] * engine.world / task.held_out
-    return {"validation_loss": mean} if isfinite(mean) else {}  # JSON cannot store NaN or inf
+    # A rank that has validated only images lacks the terms that need a video.
+    names = [*dict.fromkeys(" ".join(engine.gather_messages(" ".join(totals))).split())]
+    means = engine.mean_across_ranks(*(totals.get(name, 0.0) for name in names))
+    return {
+        f"validation_{name}": mean * engine.world / task.held_out
+        for name, mean in zip(names, means, strict=True)
+        if isfinite(mean)  # JSON cannot store NaN or inf
+    }
