@@ -11,6 +11,7 @@ import yaml
 
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.card_losses import MotionBranch, drop_ignored_weights
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line
 
@@ -113,6 +114,55 @@ def test_card_omits_defaults_paths_and_captions(folder, flat_folder):
     assert "From step 2 on" in card
     for private in (CAPTION, "holiday", flat_folder.parent.name, folder.parent.name):
         assert private not in card
+
+
+@pytest.mark.parametrize(
+    ("keys", "listed"),
+    [
+        ({}, {"video_motion_weight": 0.5}),
+        ({"model": {"motion": False}}, {}),
+        ({"stills": True, "video_motion_weight": 0, "text_motion_weight": 0.5}, {}),
+    ],
+)
+def test_card_lists_only_the_loss_weights_that_had_an_effect(keys, listed, tmp_path, flat_folder):
+    write_inputs(tmp_path, flat_folder, **{"video_motion_weight": 0.5, **keys})
+    succeed(tmp_path, "train --config train.yaml")
+    assert read_loss_weights(write_card(tmp_path, "run")) == listed
+
+
+def read_loss_weights(card):
+    (settings,) = read_phases(card)
+    return {key: value for key, value in settings.items() if key.endswith("_weight") and value}
+
+
+def test_card_omits_the_loss_weights_of_a_lora_whose_base_has_no_branch(tmp_path, flat_folder):
+    write_inputs(tmp_path, flat_folder, model={"motion": False}, log_dir="base")
+    succeed(tmp_path, "train --config train.yaml")
+    keys = {"base": "base/final", "log_dir": "run", "lora": {"target": "network"}, "model": {}}
+    edit_config(tmp_path, **keys, video_motion_weight=0.5)
+    succeed(tmp_path, "train --config train.yaml")
+    (tmp_path / "base").rename(tmp_path / "moved")
+    assert read_loss_weights(write_card(tmp_path, "run")) == {}
+    shutil.move(tmp_path / "run/final", tmp_path / "alone")
+    shutil.rmtree(tmp_path / "run")
+    edit_config(tmp_path, base="moved/final")
+    assert read_loss_weights(write_card(tmp_path, "alone --config train.yaml")) == {}
+
+
+@pytest.mark.parametrize(
+    ("settings", "ignored"),
+    [
+        ({"lora.rank": 2, "lora.target": "network"}, {"regularization_weight"}),
+        ({"lora.rank": 2, "lora.target": "all", "stop_grad_index": 3}, set()),
+        ({"stop_grad_index": 3}, {"regularization_weight"}),
+        ({"stop_grad_index": 2}, set()),
+        ({"distillation.p_real": 0}, {"video_motion_weight"}),
+    ],
+)
+def test_loss_without_a_gradient_is_ignored(settings, ignored):
+    values = settings | {"video_motion_weight": 1, "regularization_weight": 1}
+    kept = drop_ignored_weights(values, MotionBranch(exists=True, encoder_layers=4))
+    assert values.keys() - kept.keys() == ignored
 
 
 def test_checkpoint_gets_the_settings_up_to_its_step(folder):

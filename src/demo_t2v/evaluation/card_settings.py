@@ -15,6 +15,7 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.evaluation.card_history import RunOutput, find_run_output
+from demo_t2v.evaluation.card_losses import MotionBranch, drop_ignored_weights
 from demo_t2v.loaders.built_in import BUILT_IN
 from demo_t2v.loaders.lora.info import LoraInfo
 from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES
@@ -82,8 +83,15 @@ def summarize_training(
     remedy = "Remove --config, and the card takes the settings from the run."
     if config and not output and (output := find_run_output(folder, lora, config.log_dir)):
         remedy = f"These are the weights of {output.folder}, so give the config that run's values."
+    if lora is None:
+        branch = MotionBranch.from_model(folder)
+    elif output:
+        base = read_recorded_config(output.run).get("base")
+        branch = MotionBranch.from_lora(lora, output.run, base)
+    else:
+        branch = MotionBranch.from_lora(lora, None, getattr(config, "base", None))
     if config is None:
-        return _summarize_run(output) if output else None
+        return _summarize_run(output, branch) if output else None
     if output:
         differences = [*_compare_with_run(config, output)]
     else:
@@ -95,25 +103,25 @@ def summarize_training(
             f"{remedy}"
         )
     if output:
-        return _summarize_run(output)
+        return _summarize_run(output, branch)
     inform(f"No run with these weights was found, so the card states {config_file} unverified.")
-    values = _list_config_values(config)
+    values = drop_ignored_weights(_list_config_values(config), branch)
     if used_deepspeed := config.deepspeed_config is not None:
         values = {key: value for key, value in values.items() if not _is_deepspeed_key(key)}
     settings = _nest(_drop_defaults(values, type(config)), values)
     return TrainingSummary([TrainingPhase(1, settings)], used_deepspeed=used_deepspeed)
 
 
-def _summarize_run(output: RunOutput) -> TrainingSummary:
+def _summarize_run(output: RunOutput, branch: MotionBranch) -> TrainingSummary:
     phases: list[TrainingPhase] = []
     for number, entry in enumerate(output.history):
-        values = _select_public(entry.values, DenoiserTrainConfig)
+        values = drop_ignored_weights(_select_public(entry.values, DenoiserTrainConfig), branch)
         custom = _drop_defaults(values, DenoiserTrainConfig)
         if number == 0:
             phases.append(TrainingPhase(entry.step + 1, _nest(custom, values)))
             continue
         previous = output.history[number - 1]
-        old = _select_public(previous.values, DenoiserTrainConfig)
+        old = drop_ignored_weights(_select_public(previous.values, DenoiserTrainConfig), branch)
         changed = {k: v for k, v in values.items() if (v != old[k] if k in old else k in custom)}
         hidden = list_changes(previous, entry).keys() - values.keys() - old.keys()
         has_new_data = any(key.startswith("train_dataset") for key in hidden)
