@@ -239,6 +239,7 @@ def test_comparison_is_repeated_without_generating_a_video(release: str, tmp_pat
     out = stored / "comparison"
     videos = read_times(out, "*/*.mp4", "*/manifest.jsonl")
     scores = {file: read_values(file) for file in out.glob("*.json")}
+    contents = {file.name: file.read_bytes() for file in scores}
     succeed(stored, *(line for line in read_lines(stored / "scoring.txt") if "compare" in line))
     assert read_times(out, "*/*.mp4", "*/manifest.jsonl") == videos
     assert sorted(out.glob("*.json")) == sorted(scores)
@@ -247,8 +248,13 @@ def test_comparison_is_repeated_without_generating_a_video(release: str, tmp_pat
         # 0.29 lacked the metric, but stored the run's clips. The pruned step 3 is not scored.
         if release == "0.29" and file.stem != "step-3":
             assert -1 <= found.pop("motion similarity") <= 1
-        assert found == pytest.approx(values, rel=0.02, abs=1e-4), file
-    assert not (out / ".changed").exists()  # the report is recognized as unedited
+        assert found.keys() == values.keys()
+        assert found[FLICKERING] == pytest.approx(values[FLICKERING], rel=0.02), file
+    # The scores of the former flow estimator are kept, and the report is recognized as unedited.
+    kept = {file.name: file.read_bytes() for file in out.glob(".changed/*/*")}
+    replaced = {file.name for file in scores if file.read_bytes() != contents[file.name]}
+    assert "base.json" in replaced
+    assert kept == {name: contents[name] for name in replaced}
 
 
 @pytest.mark.slow
@@ -337,8 +343,9 @@ def test_benchmark_finds_its_videos_under_the_fingerprint_of_the_model(tmp_path:
         for video in videos.keys() - kept.keys():
             expected = read_frames(stored / "expected" / video.relative_to(stored))
             assert np.abs(read_frames(video) - expected).mean() < 1.5
-        new = read_json(find_results(out))["settings"]
-        assert [new[key] for key in BENCHMARK_SETTINGS] == [old[key] for key in BENCHMARK_SETTINGS]
+        for file in out.glob("*.json"):  # the scores of the former flow estimator stay
+            new = read_json(file)["settings"]
+            assert all(new[key] == old[key] for key in BENCHMARK_SETTINGS)
 
 
 @pytest.mark.slow
@@ -352,8 +359,8 @@ def test_benchmark_of_a_renamed_model_reuses_its_videos_and_intervals(tmp_path: 
     succeed(stored, "evaluate classes.yaml --model renamed --out classes")
     assert read_times(out, "*/*.mp4") == videos
     new = read_metrics(find_results(out))
-    for name, metric in old.items():
-        found, expected = new[name]["figure"], metric["figure"]
+    for name in (FLICKERING, *(name for name in old if "Lucas-Kanade" not in name)):
+        found, expected = new[name]["figure"], old[name]["figure"]
         assert np.isclose(found["value"], expected["value"], rtol=1e-2), name
         assert np.isclose(np.ptp(found["interval"]), np.ptp(expected["interval"]), rtol=0.05), name
 

@@ -27,6 +27,7 @@ from demo_t2v.evaluation.videos import VideoSource, list_videos
 from demo_t2v.training.config_record import ConfigRecord
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
+from demo_t2v.visualization import normalized_flow
 from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.quick_models import cached_loading, quick_models  # noqa: F401
@@ -156,6 +157,21 @@ def test_selection_is_seeded_and_leaves_all_real_videos_to_fvd(monkeypatch):
     assert together.estimates == alone.estimates
     assert "FVD (I3D)" in alone.estimates
     assert "uses a seeded selection of 2 of 4 clips" in alone.estimates[MOTION_SIMILARITY].notes
+
+
+@pytest.mark.parametrize("folder", ["a", "b"], ids=["same videos", "other videos"])
+def test_scores_of_the_previous_estimator_are_not_tested_against_new_ones(folder, monkeypatch):
+    for name, speed in (("a", 2), ("b", 1), ("right", 3)):
+        write_clips(name, slide(speed, seed=len(name)), slide(speed, seed=9))
+    with monkeypatch.context() as former:
+        former.setattr(normalized_flow, "VERSION", 2)
+        run("evaluate", "videos", "a", "--real", "right", "--out", "old.json")
+    run("evaluate", "videos", folder, "--real", "right", "--out", "new.json")
+    (section,) = make_sections([Path("old.json"), Path("new.json")])
+    rows = {MOTION_SIMILARITY, f"{MOTION_SIMILARITY} v2", "flow score v2 (Lucas-Kanade)"}
+    assert rows < section.metrics.keys()
+    assert {metric for metric, *_ in section.tests} == {"temporal flickering"}
+    assert sum("counts blotches as motion" in note for note in section.notes) == 1
 
 
 def test_other_references_are_scored_again_and_get_their_own_row_in_a_report():

@@ -7,6 +7,7 @@ from torch.nn import functional as F
 
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.metrics.motion import dynamic_degree, flow_score, warp_error
+from demo_t2v.evaluation.metrics.motion_similarity import compare_motion, describe_motion
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import resize, warp
 from demo_t2v.visualization import normalized_flow
@@ -44,6 +45,59 @@ def test_lighting_and_noise_are_not_motion(size, gains):
     assert flow_score(clip, flow)["pixels"] < 0.15
     assert dynamic_degree(clip, flow) == 0
     assert warp_error(clip, flow)["error"] > 0.005
+
+
+def add_blotches(video, scale, strength, channels=3):
+    """Add smooth noise that changes in every frame of a video (F, 3, H, W)."""
+    frames, _, height, width = video.shape
+    noise = torch.randn(frames, channels, height // scale, width // scale)
+    noise = F.interpolate(noise, (height, width), mode="bicubic")
+    return video + strength * noise / noise.std()
+
+
+def slide_square(side, step, size=128):
+    """Draw five frames in which a textured square moves right, before a plain sky and ground."""
+    video = torch.linspace(0.5, 0.8, size)[:, None].repeat(5, 3, 1, size)
+    video[:, :, 5 * size // 8 :] = torch.tensor([0.3, 0.6, 0.2])[:, None, None]
+    square, corner = F.interpolate(torch.rand(1, 3, 6, 6), side), size // 3
+    for number, frame in enumerate(video):
+        left = corner + number * step
+        frame[:, corner : corner + side, left : left + side] = square
+    return video
+
+
+def measure_flow(video):
+    return flow_score(to_clip(video), FlowStatisticsExtractor.from_lucas_kanade())["pixels"]
+
+
+@pytest.mark.parametrize(
+    ("size", "scale", "strength", "channels"),
+    [(128, 8, 0.02, 3), (128, 16, 0.1, 3), (128, 8, 0.05, 1), (64, 4, 0.05, 1), (256, 16, 0.03, 3)],
+)
+def test_blotches_are_not_motion(size, scale, strength, channels):
+    clip = to_clip(add_blotches(slide_square(size // 3, 0, size), scale, strength, channels))
+    flow = FlowStatisticsExtractor.from_lucas_kanade()
+    assert flow_score(clip, flow)["pixels"] < 0.02
+    assert dynamic_degree(clip, flow) == 0
+    assert warp_error(clip, flow)["error"] == pytest.approx(2 * strength**2, rel=0.15)
+    moving = describe_motion(to_clip(slide_square(40, 3)).frames, 8)
+    assert abs(compare_motion(describe_motion(clip.frames, 8), moving)) < 0.05
+
+
+@pytest.mark.parametrize(("side", "step"), [(40, 3), (40, 1), (12, 2)])
+def test_blotches_and_flicker_neither_hide_an_object_nor_add_to_it(side, step):
+    video = slide_square(side, step)
+    clean = measure_flow(video)
+    assert clean == pytest.approx(step * (side / 128) ** 2, rel=0.5)
+    gains = torch.tensor([1, 0.7, 1, 0.8, 0.6]).view(-1, 1, 1, 1)
+    for altered in (gains * video, add_blotches(video, 8, 0.02)):
+        assert measure_flow(altered) == pytest.approx(clean, rel=0.5)
+
+
+def test_blotches_do_not_hide_a_slow_pan():
+    image = texture(128, 132)
+    video = torch.cat([image[..., left : left + 128] for left in range(4)])
+    assert measure_flow(add_blotches(video, 8, 0.03)) == pytest.approx(1, rel=0.3)
 
 
 def test_flicker_draws_no_arrows():

@@ -7,7 +7,8 @@
 | 0.9 | Correct for Xvid, cut files and NTSC rates | Restored in animations | 2 |
 | 0.10 | Follow timestamps of which a few overlap | Restored in animations | 2 |
 
-Before 0.29, whole videos were read a level too dark, and mp4 files had shifted colors.
+Before 0.29, whole videos were read a level too dark, and mp4 files had shifted colors. Up to
+0.31, the flow estimator had version 2.
 """
 
 from __future__ import annotations
@@ -29,10 +30,8 @@ READER_RELEASE: Final = "0.29"
 """The last release that changed the frames that are read from a video, recorded in `versions`."""
 OVERLAPS_KEY: Final = "timestamp repair"
 """A key of `versions` that exists only if a sampled video had a few overlapping timestamps."""
-_OLD_FLOW_NOTE: Final = (
-    f"the {DEFAULT_FLOW} metrics come from the old estimator (v1), which counts flicker as motion. "
-    "Evaluate the videos again to compare them with new results"
-)
+_OLD_FLOW_FAULTS: Final = {1: "flicker", 2: "blotches"}
+"""What each former version of the default flow estimator counts as motion."""
 # Formats 1 and 2 have the following details only as text.
 _MISSING_OPTION: Final = re.compile(r"This metric requires .*? (--[a-z0-9-]+)")
 _RETRY_NOTE: Final = re.compile(r"generated ([\d,]+) of .* in float32 after an overflow")
@@ -69,8 +68,12 @@ def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
         upgraded["subject_options"] = _parse_subject_options(tree.get("subject", ""))
         retries = filter(None, map(_RETRY_NOTE.match, tree.get("notes", ())))
         upgraded["float32_retries"] = sum(int(note[1].replace(",", "")) for note in retries)
-    if flow_version == 1:
-        upgraded["notes"] = [*tree.get("notes", ()), _OLD_FLOW_NOTE]
+    if fault := _OLD_FLOW_FAULTS.get(flow_version):
+        note = (
+            f"the {DEFAULT_FLOW} metrics come from the old estimator (v{flow_version}), which "
+            f"counts {fault} as motion. Evaluate the videos again to compare them with new results"
+        )
+        upgraded["notes"] = [*tree.get("notes", ()), note]
     versions = tree.get("versions", {})
     if READER_KEY not in versions and (package := _parse_release(versions.get("demo-t2v", ""))):
         # An editable install keeps its version number when the source is updated or rolled back.

@@ -1,7 +1,8 @@
-"""The optical flow estimator of the metrics and figures, which ignores changes in lighting.
+"""The optical flow estimator of the metrics and figures, which ignores lighting and blotches.
 
-It runs coarse-to-fine Lucas-Kanade (IJCAI 1981) on locally normalized frames. Training uses the
-differentiable estimator in `losses/optical_flow.py`, which also defines the flow's conventions.
+It runs coarse-to-fine Lucas-Kanade (IJCAI 1981) on locally normalized frames, and keeps only the
+flow that explains the difference between the frames. Training uses the differentiable estimator in
+`losses/optical_flow.py`, which also defines the flow's conventions.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from torch.nn import functional as F
 
 from demo_t2v.losses.optical_flow import MIN_PYRAMID_SIZE, resize, resize_flow, warp
 
-VERSION: Final = 2
+VERSION: Final = 3
 """Version recorded in evaluation results. Increment it whenever the estimated flow changes."""
 _WINDOW: Final = 7
 _ITERATIONS: Final = 2  # per pyramid level
@@ -39,6 +40,22 @@ _FAINT_FRACTION: Final = 0.003
 """Changes below this fraction of a frame's largest change are artifacts around a moving object."""
 _MIN_CAMERA_AREA: Final = 0.5
 """A motion is the camera's if its pixels span this fraction of the frame."""
+_RESIDUAL_WINDOW: Final = 9
+"""Larger than `_WINDOW`, so that one flow vector cannot fit the whole window by chance."""
+_MIN_GAIN: Final = 1.5
+"""A pixel's flow must lower its residual by this multiple of the frame's median residual."""
+_MIN_EXPLAINED: Final = 0.2
+"""Flow that explains this fraction of the difference between two frames is motion."""
+_CHANCE_FACTOR: Final = 4.0
+"""Matching blotches by chance lowers a residual by up to this multiple of the typical residual."""
+_OBJECT_RADIUS: Final = 12
+"""Distance from a clear match, in pixels of the finest level, within which weaker ones count."""
+_MIN_CAMERA_GAIN: Final = 0.15
+"""The camera's motion has only six parameters, and needs this fraction of a clear gain."""
+_REVERSAL_FACTOR: Final = 1.3
+"""A pixel supports the camera's motion if the opposite motion has this multiple of its residual."""
+_MIN_RESIDUAL: Final = 1e-5
+"""Differences between residuals below this value come from rounding to 8 bits."""
 _MAX_GAP: Final = 1 / 3
 """Widest flat region inside a moving object, as a fraction of the frame's shorter side."""
 _DOWNSAMPLE_SIZES: Final = (128, 1280, 2560)
@@ -58,7 +75,9 @@ def estimate_flow(first: Tensor, second: Tensor) -> Tensor:
             flow = _refine(normalized, flow)
         if min(pair.shape[2:]) in _SEARCH_SIZES:
             flow = _search_blocks(normalized, flow)
-    return resize_flow(_fill_background(pyramid[-1], flow), (height, width))
+    size = flow.shape[2], flow.shape[3]
+    colors = _equalize_contrast(resize(first, size), resize(second, size))
+    return resize_flow(_fill_background(pyramid[-1], colors, flow), (height, width))
 
 
 def _to_luma(frames: Tensor) -> Tensor:
@@ -82,6 +101,14 @@ def _normalize(images: Tensor) -> Tensor:
     """Remove the local brightness and contrast of images (N, C, H, W)."""
     centered = images - _blur(images)
     return centered * (_blur(centered.square()) + _MIN_VARIANCE).rsqrt()
+
+
+def _equalize_contrast(first: Tensor, second: Tensor) -> Tensor:
+    """Stack frames (N, 3, H, W) as pairs (2, N, 3, H, W) of equal brightness and contrast."""
+    colors = torch.stack([first, second])
+    colors = colors - colors.mean(dim=(3, 4), keepdim=True)
+    contrast = colors.square().mean(dim=(2, 3, 4), keepdim=True).sqrt()
+    return colors * (contrast.mean(dim=0) / (contrast + _MIN_VARIANCE))
 
 
 def _search_blocks(pair: Tensor, flow: Tensor) -> Tensor:
@@ -128,11 +155,12 @@ def _is_inside_frame(flow: Tensor) -> Tensor:
     return (x > -0.5) & (x < width - 0.5) & (y > -0.5) & (y < height - 0.5)
 
 
-def _fill_background(pair: Tensor, flow: Tensor) -> Tensor:
+def _fill_background(pair: Tensor, colors: Tensor, flow: Tensor) -> Tensor:
     """Assign the camera's motion to the pixels that show no motion of their own.
 
     Any flow matches a flat region, so the pyramid spreads an object's motion far into a plain
-    background.
+    background. It also matches blotches that change in every frame, by chance. `pair` holds the
+    gray frames (N, 2, H, W), and `colors` the result of `_equalize_contrast`.
     """
     error = _compute_matching_error(pair, flow)
     noise = _estimate_quantile(error, 0.25)
@@ -140,11 +168,62 @@ def _fill_background(pair: Tensor, flow: Tensor) -> Tensor:
     # Only texture can show motion. Otherwise, a black frame would match any flat region.
     static_error = static_error.minimum(4 * _compute_local_variance(pair[:, :1]))
     max_error = static_error - _MIN_IMPROVEMENT - _NOISE_FACTOR * noise
+    difference, residual = _compute_residual(colors), _compute_residual(colors, flow)
+    typical = _estimate_quantile(residual, 0.5)
     camera = _fit_camera_motion(flow)
     follows_camera = _compute_matching_error(pair, camera) < max_error
-    camera = camera * (_measure_extent(follows_camera) > _MIN_CAMERA_AREA)
+    camera = camera * _is_camera_moving(colors, camera, follows_camera, difference, typical)
     faint = _FAINT_FRACTION * static_error.amax(dim=(2, 3), keepdim=True)
-    return torch.where(_close_gaps(error < max_error - faint), flow, camera)
+    is_matched = (error < max_error - faint) & (difference - residual > _MIN_GAIN * typical)
+    is_moving = _drop_chance_matches(is_matched, difference, residual)
+    return torch.where(_close_gaps(is_moving), flow, camera)
+
+
+def _compute_residual(colors: Tensor, flow: Tensor | None = None) -> Tensor:
+    """Return the local squared difference (N, 1, H, W) that remains after warping by `flow`.
+
+    The local brightness is removed, so that large blotches hide no motion. The flow was fitted to
+    the luma, so the colors check it independently.
+    """
+    first, second = colors
+    difference = first - (second if flow is None else warp(second, flow))
+    detail = difference - _blur(difference)
+    return _blur(detail.square().mean(dim=1, keepdim=True), _RESIDUAL_WINDOW)
+
+
+def _drop_chance_matches(is_matched: Tensor, difference: Tensor, residual: Tensor) -> Tensor:
+    """Keep the matches (N, 1, H, W) of a pair if they explain enough of its difference.
+
+    In other pairs, keep those near a clear match, such as a small object among blotches.
+    `difference` and `residual` are the residuals without and with the flow.
+    """
+    gain = (difference - residual) * is_matched
+    is_explained = _average(gain) > _MIN_EXPLAINED * _average(difference)
+    # Unlike the median, the mean also reflects blotches that cover only a part of the frame.
+    is_clear = gain > residual + _CHANCE_FACTOR * _average(residual)
+    is_near = _dilate(F.pad(is_clear, (_OBJECT_RADIUS,) * 4), 2 * _OBJECT_RADIUS + 1)
+    return is_matched & (is_explained | is_near)
+
+
+def _is_camera_moving(
+    colors: Tensor, camera: Tensor, is_matched: Tensor, difference: Tensor, typical: Tensor
+) -> Tensor:
+    """Return whether the camera's flow holds at edges all over a frame, or for most of its pixels.
+
+    The result is (N, 1, 1, 1). `difference` is the residual without flow, and `typical` is the
+    median residual of the estimated flow.
+    """
+    residual = _compute_residual(colors, camera)
+    is_clear = difference - residual > _MIN_CAMERA_GAIN * (residual + _CHANCE_FACTOR * typical)
+    # Any warp lowers the residual of noise by blurring it, but the opposite warp blurs as much.
+    opposite = _compute_residual(colors, -camera)
+    agrees = (residual < difference) & (_REVERSAL_FACTOR * residual + _MIN_RESIDUAL < opposite)
+    is_wide = _measure_extent(is_matched & is_clear) > _MIN_CAMERA_AREA
+    return is_wide | (_average(agrees.float()) > _MIN_CAMERA_AREA)
+
+
+def _average(images: Tensor) -> Tensor:
+    return images.mean(dim=(2, 3), keepdim=True)
 
 
 def _fit_camera_motion(flow: Tensor) -> Tensor:

@@ -14,7 +14,7 @@ from demo_t2v.core.messages import truncate_text
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.metrics.metric import is_fvd, split_variant_name
 from demo_t2v.evaluation.report.columns import Column, name_columns
-from demo_t2v.evaluation.report.metric_names import remove_version_label
+from demo_t2v.evaluation.report.metric_names import get_flow_version, remove_version_label
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.upgrades import do_readers_differ
 from demo_t2v.inference.records import ENCODING
@@ -250,7 +250,9 @@ def merge_comparable_results(files: Iterable[tuple[Path, EvaluationResults]]) ->
             if not current.estimates.keys() & other.estimates.keys():
                 columns[number] = first, _merge_results(other, current)
                 break
-            if current.subject == other.subject and not were_read_differently(current, other):
+            is_rescored = len({get_flow_version(current), get_flow_version(other)} - {0}) > 1
+            is_rescored |= were_read_differently(current, other)
+            if current.subject == other.subject and not is_rescored:
                 raise EvaluationError(
                     f"{file} and {first} both contain results for {current.subject}. Pass only one "
                     "of them."

@@ -58,23 +58,24 @@ def separate_flow_versions(
     files: Sequence[tuple[Path, EvaluationResults]],
 ) -> list[tuple[Path, EvaluationResults]]:
     """Rename the flow metrics of all but the newest version, so that they get their own rows."""
-    newest = max((_get_flow_version(item) for _, item in files), default=0)
+    newest = max((get_flow_version(item) for _, item in files), default=0)
     separated = []
     for file, item in files:
-        version = _get_flow_version(item)
+        version = get_flow_version(item)
         labeled = _label_version(item, version) if 0 < version < newest else item
         separated.append((file, labeled))
     return separated
 
 
-def _get_flow_version(results: EvaluationResults) -> int:
+def get_flow_version(results: EvaluationResults) -> int:
     """Return the estimator's version, or 0 if no metric used it."""
-    used = (metric for metric in results.metrics if metric.name.endswith(f" ({DEFAULT_FLOW})"))
+    used = (metric for metric in results.metrics if FLOW_VERSION_KEY in metric.depends_on)
     return next((int(metric.depends_on[FLOW_VERSION_KEY]) for metric in used), 0)
 
 
 def _label_version(results: EvaluationResults, version: int) -> EvaluationResults:
     """Add the version to the flow metrics' names, as in `flow score v1 (Lucas-Kanade)`."""
+    results = _replace_in_names(results, MOTION_SIMILARITY, f"{MOTION_SIMILARITY} v{version}")
     return _replace_in_names(results, f" ({DEFAULT_FLOW})", f" v{version} ({DEFAULT_FLOW})")
 
 
@@ -102,7 +103,8 @@ def _identify_references(results: EvaluationResults) -> str:
     """Return the settings of motion similarity as text, or "" if the metric has no value."""
     for metric in results.metrics:
         if metric.name == MOTION_SIMILARITY and metric.figure:
-            return json.dumps(metric.depends_on, sort_keys=True)
+            # `separate_flow_versions` tells the estimators apart.
+            return json.dumps({**metric.depends_on, FLOW_VERSION_KEY: None}, sort_keys=True)
     return ""
 
 
