@@ -387,7 +387,13 @@ def test_cli_rejects_bad_lora_options(root: Path, tmp_path: Path, words: str, li
     link_or_copy(tmp_path / "wan", root / "wan")
     (tmp_path / "cut").mkdir()
     (tmp_path / "cut/lora.safetensors").write_bytes((root / "low.safetensors").read_bytes()[:-9])
-    in_process.assert_refused(tmp_path, line, "generate", "a car", "--model", "wan", *words.split())
+    in_process.assert_refused(
+        tmp_path,
+        line,
+        "generate",
+        "a car",
+        *in_process.keep_last_model("--model", "wan", *words.split()),
+    )
 
 
 def test_missing_peft_is_reported(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -111,7 +111,7 @@ def test_old_euler_schedule_is_a_changed_setting_for_new_videos(root: Path) -> N
     ],
 )
 def test_cli_rejects_options_that_do_not_apply(root: Path, words: str, line: str) -> None:
-    in_process.assert_refused(root, line, *GENERATE, *words.split())
+    in_process.assert_refused(root, line, *in_process.keep_last_model(*GENERATE, *words.split()))
 
 
 def test_vae_tiling_equals_diffusers(root: Path) -> None:
@@ -175,6 +175,7 @@ def test_offloading_leaves_the_output_unchanged(root: Path, model: str, offload:
     else:
         words += ("--model", "sensitive", "--guidance", 9)
         words += ("--lora", "lora.safetensors", "--transformer-2", "scaled.safetensors")
+    words = in_process.keep_last_model(*words)
     gpu, cpu = root / f"{model}-{offload}", root / f"{model}-cpu"
     done = program.run(root, *words, "--offload", offload, "--out", gpu, command=ON_GPU)
     assert done.returncode == 0, done.stderr

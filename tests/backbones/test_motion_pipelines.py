@@ -545,7 +545,16 @@ def test_cli_downloads_a_hub_repository(
 ) -> None:
     """Large downloads are announced. The threshold is lowered to 10 kB here."""
     monkeypatch.setattr("demo_t2v.loaders.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
-    words = ("generate", CONTENT, "--motion-prompt", LEFT, *SMALL, "--model", "org/wan", "--json")
+    words = (
+        "generate",
+        CONTENT,
+        "--motion-prompt",
+        LEFT,
+        *SMALL[2:],
+        "--model",
+        "org/wan",
+        "--json",
+    )
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
     assert len(json.loads(done.stdout)["videos"]) == 1
@@ -596,7 +605,7 @@ def test_resumed_download_needs_space_only_for_missing_files(
 def test_weights_that_can_stay_memory_mapped_are_downloaded(tmp_path, monkeypatch, caplog) -> None:
     monkeypatch.setattr("demo_t2v.loaders.hub_download._LARGE_DOWNLOAD_BYTES", 0)
     monkeypatch.setattr("demo_t2v.weights.memory.get_ram_and_swap", lambda: 999)
-    words = ("generate", CONTENT, *SMALL, "--model", "org/wan", "--dtype", "float32")
+    words = ("generate", CONTENT, *SMALL[2:], "--model", "org/wan", "--dtype", "float32")
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
     assert "only 999 bytes of RAM and swap" in caplog.text

@@ -227,7 +227,7 @@ VIDEO += ("--frames", "5", "--steps", "1")
 def test_cli_rejects_invalid_shift_or_scheduler(
     folder: Path, words: tuple[str, ...], line: str
 ) -> None:
-    in_process.assert_refused(folder, line, *VIDEO, *words)
+    in_process.assert_refused(folder, line, *in_process.keep_last_model(*VIDEO, *words))
 
 
 def test_folder_with_earlier_defaults_stays_complete(folder: Path) -> None:

@@ -104,7 +104,7 @@ def test_full_model_is_exported_again_after_it_was_loaded(work: Path) -> None:
     hashes = set()
     for steps in (1, 2):
         succeed(work, "train", "--config", "run.yaml", f"num_steps={steps}", "keep_last=1")
-        succeed(work, "generate", "a car", *QUICK, "--model", "run/final", "--overwrite")
+        succeed(work, "generate", "a car", *QUICK[2:], "--model", "run/final", "--overwrite")
         hashes.add(hash_path(work / "run/final/unet", "*.safetensors"))
     assert len(hashes) == 2
     succeed(work, "convert", "run/checkpoints/00000002", "converted")

@@ -476,7 +476,9 @@ def test_evalcrafter_leaves_videos_numbered_from_zero(workspace: Path, tmp_path:
 
 
 def evaluate(workspace: Path, out: Path, *words: str | Path) -> EvaluationResults:
-    done = in_process.run(workspace, *EVALUATE, "real=none", "--out", out, *words)
+    done = in_process.run(
+        workspace, *in_process.keep_last_model(*EVALUATE, "real=none", "--out", out, *words)
+    )
     assert done.returncode == 0, done.stderr
     return read_results(Path(done.stdout.splitlines()[-1]))
 

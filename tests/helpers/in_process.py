@@ -48,6 +48,12 @@ def run(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
     return subprocess.CompletedProcess(words, done.exit_code, done.stdout, done.stderr)
 
 
+def keep_last_model(*words: object) -> list[object]:
+    """Let a test case's `--model` replace that of a shared command. The CLI refuses two."""
+    first, *others = (index for index, word in enumerate(words) if word == "--model")
+    return [*words[:first], *words[first + 2 :]] if others else [*words]
+
+
 def assert_flags_exist(arguments: Sequence[str], message: str) -> None:
     """Assert that the command has each flag that `message` names and the user did not type."""
     command = testing._get_command(app)

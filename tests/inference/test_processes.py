@@ -54,8 +54,8 @@ RAY = {
     "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"runtime_env": {"py_executable": PYTHON}}),
 }
 
-IN_WINDOWS = ("--prompts", "timeline.jsonl", "--window-frames", "1", "--format", "png")
-IN_WINDOWS += ("--model", "sensitive")
+IN_WINDOWS = ("--window-frames", "1", "--format", "png", "--model", "sensitive")
+TIMELINES = ("--prompts", "timeline.jsonl")
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,9 @@ def workdir(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> Path
 
 
 def generate_args(out: str, *more: str) -> list[str]:
-    words = ["generate", "--prompts", "six.jsonl", "--repeat", "2", "--model", "model"]
+    words = ["generate", "--repeat", "2"]
+    for flag, default in (("--prompts", "six.jsonl"), ("--model", "model")):
+        words += [] if flag in more else [flag, default]
     words += ["--batch-size", "2", "--steps", "1", "--frames", "2", "--device", "cpu"]
     return [*words, "--out", out, *more]
 
@@ -326,10 +328,10 @@ def pictures(workdir: Path) -> dict[str, np.ndarray[Any, Any]]:
     lines = (workdir / "six.jsonl").read_text("utf-8").splitlines()
     first = json.loads(lines[0]) | {"motion": "0: a car falls; 1: a car grows"}
     (workdir / "timeline.jsonl").write_text("\n".join([json.dumps(first), *lines[1:]]))
-    done = in_process.run(workdir, *generate_args("pictures", *IN_WINDOWS))
+    done = in_process.run(workdir, *generate_args("pictures", *IN_WINDOWS, *TIMELINES))
     assert done.returncode == 0, done.stderr
     frames = read_pictures(workdir / "pictures")
-    in_process.run(workdir, *generate_args("plain", *IN_WINDOWS, "--prompts", "six.jsonl"))
+    in_process.run(workdir, *generate_args("plain", *IN_WINDOWS))
     plain = read_pictures(workdir / "plain")
     assert max(np.abs(plain[name] - frames[name]).max() for name in frames) > 2
     return frames
@@ -348,7 +350,7 @@ def read_pictures(folder: Path) -> dict[str, np.ndarray[Any, Any]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["inference", "inference_zero3_offload"])
 def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], stage: str) -> None:
-    more = [f"deepspeed_config={ROOT}/configs/deepspeed/{stage}.json", *IN_WINDOWS]
+    more = [f"deepspeed_config={ROOT}/configs/deepspeed/{stage}.json", *IN_WINDOWS, *TIMELINES]
     # The script adds the `generate` command itself.
     (done,) = launch(
         [*deepspeed_launcher("inference"), *generate_args(stage, *more)[1:]], folders=[workdir]

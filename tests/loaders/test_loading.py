@@ -298,7 +298,9 @@ def test_failed_command_creates_no_output_folder(
     """An existing parent folder is kept and stays empty."""
     (tmp_path / "empty.safetensors").touch()
     (tmp_path / "mine").mkdir()
-    options = ("--model", flat_folder, "--out", "mine/below/it", *words.split())
+    options = in_process.keep_last_model(
+        "--model", flat_folder, "--out", "mine/below/it", *words.split()
+    )
     assert_one_line(
         in_process.run(tmp_path, "generate", "a car falls", *options), 2, *message.split(" ... ")
     )

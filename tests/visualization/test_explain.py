@@ -184,7 +184,8 @@ def test_figure_follows_the_size_of_the_video(workdir):
 )
 def test_bad_input(workdir, words, line):
     before = sorted(workdir.iterdir())
-    assert_one_line(in_process.run(workdir, *WORDS, *shlex.split(words)), 2, line)
+    command = in_process.keep_last_model(*WORDS, *shlex.split(words))
+    assert_one_line(in_process.run(workdir, *command), 2, line)
     assert sorted(workdir.iterdir()) == before
 
 
