@@ -67,7 +67,17 @@ def test_figure_has_evenly_spaced_frames_of_the_first_prompts_at_their_own_size(
         (column, row, frame) for row in range(3) for column in sizes for frame in range(0, 11, 2)
     ]
     assert all((width, height) == sizes[key[0]] for key, (*_, height, width) in frames.items())
-    assert [*drawn] == ["prompt 1", "prompt 2", "prompt 3", "step 100", "step 200"]
+    numbers = ["1", "3", "5", "7", "9", "11"]
+    assert [*filter(None, drawn)] == [
+        *("prompt 1", "prompt 2", "prompt 3", "step 100", *numbers, "step 200")
+    ]
+
+
+def test_figure_numbers_the_frames_of_each_length(tmp_path, drawn):
+    columns = [make_column(tmp_path, 100 + n, 1, n, size=(96, 24)) for n in (6, 11)]
+    write_comparison_figure(make_jobs(1), columns, tmp_path / FIGURE_NAME)
+    numbers = [int(text.split()[1]) for text in drawn if text.startswith("frame ")]
+    assert numbers == [1, 2, 3, 4, 5, 6, 7, 9, 11]
 
 
 def test_figure_shows_each_prompt_once_and_a_single_frame_once(tmp_path):
@@ -128,7 +138,7 @@ def test_text_without_a_font_starts_with_an_id(tmp_path, drawn, caplog, write, i
     columns = [ComparedColumn(f"negative={text}", files, 8) for text in CHINESE]
     write(jobs, columns, tmp_path / "out.mp4")
     expected = {*(f"{key}: [...]" for key in keys), "1: negative=[...]", "2: negative=[...]"}
-    assert drawn.keys() - {""} == expected
+    assert drawn.keys() - {"", "frame 1"} == expected
     assert not caplog.text
 
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
 from PIL import Image
 from PIL.PngImagePlugin import PngInfo
 
-from demo_t2v.data.clips.whole_clips import read_frames
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices, read_frames
 from demo_t2v.data.folder import FIGURE_COMMENT
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.visualization.grids import (
     CAPTION_WIDTH,
     COLUMNS,
+    GAP,
     draw_headers,
     draw_labeled_grid,
     make_image_grid,
@@ -83,8 +85,8 @@ def write_comparison_figure(
 ) -> None:
     """Draw a strip of frames for each column and each of the first prompts, into a PNG file.
 
-    The frames are not resized. Each prompt gets a panel, and tall panels stand next to each other.
-    Raises the same errors as `write_comparison_video`.
+    The frames are numbered from 1, and are not resized. Each prompt gets a panel, and tall panels
+    stand next to each other. Raises the same errors as `write_comparison_video`.
     """
     videos = [TimedVideo.probe(column.files[0], column.fps) for column in columns]
     num_prompts, num_frames = _choose_figure_size(videos)
@@ -98,9 +100,8 @@ def write_comparison_figure(
 
     panels = []
     for row, header in zip(rows, draw_headers(titles, title_width * scale, scale), strict=True):
-        strips = [sample_strip(read_frames(column.files[row]), num_frames) for column in columns]
-        labeled = [*zip(labels, strips, strict=True)]
-        grid = draw_labeled_grid(labeled, label_width=label_width, scale=scale)
+        files = [column.files[row] for column in columns]
+        grid = _draw_strips(files, labels, num_frames, label_width, scale)
         indent = Image.new("RGB", (max(0, grid.width - header.width), 1), "white")
         panels.append(make_image_grid([[indent, header], [grid]]))
     is_tall = panels[0].height > panels[0].width
@@ -108,6 +109,25 @@ def write_comparison_figure(
     info = PngInfo()
     info.add_text("Comment", FIGURE_COMMENT.decode())
     make_image_grid(layout, gap=_PANEL_GAP * scale).save(out, "PNG", pnginfo=info)
+
+
+def _draw_strips(
+    files: Sequence[Path], labels: Sequence[str], num_frames: int, label_width: int, scale: int
+) -> Image.Image:
+    """Draw a strip for each video, below its frame numbers unless the previous strip has them."""
+    strips = []
+    for file, label in zip(files, labels, strict=True):
+        frames = read_frames(file)
+        numbers = [str(index + 1) for index in get_evenly_spaced_indices(len(frames), num_frames)]
+        heads = [f"frame {number}" for number in numbers]
+        if max(map(measure_label, heads)) * scale > frames.shape[2]:
+            heads = numbers
+        strips.append(((heads, frames.shape[2]), (label, sample_strip(frames, num_frames))))
+    grids = [
+        [draw_labeled_grid([row for _, row in rows], heads, label_width=label_width, scale=scale)]
+        for (heads, _), rows in groupby(strips, key=lambda strip: strip[0])
+    ]
+    return make_image_grid(grids, gap=GAP * scale)
 
 
 def _choose_figure_size(videos: Sequence[TimedVideo]) -> tuple[int, int]:
