@@ -198,7 +198,7 @@ def test_many_metrics_continue_in_parts_that_all_have_the_baseline(tmp_path):
 
 
 def test_each_part_of_the_tests_names_its_models_once(get_section):
-    parts = [part for part in split_floats(get_section("long")) if "significant" in part]
+    parts = [part for part in split_floats(get_section("long")) if "& significant" in part]
     assert len(parts) > 1
     assert {part.count("models/modelscopet2v minus models/demo") for part in parts} == {1}
 

@@ -40,14 +40,17 @@ from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.limits import MAX_COMPARED_COLUMNS
 from demo_t2v.core.messages import escape_control_characters, truncate_text
 from demo_t2v.core.path_checks import check_folder_writable, check_path_valid, make_folder
-from demo_t2v.inference.axes import UNSET, Axis, parse_axis
+from demo_t2v.inference.axes import UNSET, Axis, RunValue, parse_axis
 from demo_t2v.inference.comparison import Comparison, resolve_columns
+from demo_t2v.inference.run_labels import RunArgument, parse_run
 from demo_t2v.inference.storage import is_local_folder
 from demo_t2v.inference.sweep import Sweep
 
 _EXAMPLES: Final = """Examples:
 
 demo-t2v compare --prompts prompts/examples.csv --run runs/backward
+
+demo-t2v compare "a dog walks" --run baseline=runs/a --run ours=runs/b
 
 demo-t2v compare "a dog runs in the park" --vary guidance_scale=1,2,4
 
@@ -74,10 +77,12 @@ def compare(
         ),
     ] = None,
     run: Annotated[
-        Path | None,
+        list[str] | None,
         typer.Option(
-            metavar=PathMetavar("FOLDER"),
-            help="Compare a training run's base model, up to four checkpoints and final weights.",
+            metavar=PathMetavar("[LABEL=]FOLDER"),
+            help="Compare a training run's base model, up to four checkpoints and final weights. "
+            "Repeat it to compare the latest weights of several runs. Runs with the same label are "
+            "training seeds of one method, and are averaged.",
         ),
     ] = None,
     prompt: PromptOption = None,
@@ -95,7 +100,7 @@ def compare(
     resolution: Resolution = None,
     **options: Any,
 ) -> None:
-    """Compare checkpoints or settings side by side, with scores.
+    """Compare training runs, checkpoints or settings side by side, with scores.
 
     All columns get the same prompts and seeds, and the first column is the baseline. Existing
     videos are reused.
@@ -107,9 +112,11 @@ def compare(
     with ExitStack() as stack:
         with progress_bar("preparing", None):
             axes = [_parse_axis(text) for text in vary or []]
-            sweep = Sweep.create(settings, axes, run, list_typed_keys(words or [], options))
+            runs = [parse_run(text) for text in run or []]
+            compared, training = _read_runs(runs, has_real=real is not None)
+            sweep = Sweep.create(settings, axes, compared, list_typed_keys(words or [], options))
             folder = _choose_folder(settings, sweep)
-            _check_folder(folder, run, real)
+            _check_folder(folder, runs, real)
             read = cache(read_prompt_file)  # stdin can be read only once
             source = settings.infer_dataset
             prompts = len(read(source.csv_path, source.repeat_times)) if source.csv_path else 1
@@ -117,17 +124,30 @@ def compare(
             columns = resolve_columns(sweep, partial(build_jobs, read=read))
             stack.enter_context(_use_folder(folder, [column.name for column in columns.columns]))
             comparison = Comparison.plan(columns, folder, overwrite)
-            scorer = make_scorer(comparison.workloads, networks, real, resolution, run)
+            baseline = runs[0].path if runs else None
+            scorer = make_scorer(comparison.workloads, networks, real, resolution, baseline)
             comparison.check_models()
         with comparison.replace_videos():
             _generate_columns(comparison)
-        write_results(comparison, comparison.workloads, folder, scorer)
+        write_results(comparison, folder, scorer, training)
         comparison.finish()
 
 
 def _parse_axis(text: str) -> Axis:
     name, equals, rest = text.partition("=")
     return parse_axis(f"{normalize_flag(name.strip().lstrip('-'))}{equals}{rest}")
+
+
+def _read_runs(
+    runs: Sequence[RunArgument], has_real: bool
+) -> tuple[RunArgument | list[RunValue] | None, list[str]]:
+    """Return the runs for `Sweep.create` and, if there are several, the notes on their training."""
+    if len(runs) < 2:
+        return next(iter(runs), None), []
+    from demo_t2v.evaluation.compared_runs import ComparedRuns  # imports torch
+
+    compared = ComparedRuns.read(runs)
+    return compared.list_values(), compared.describe(has_real)
 
 
 def _choose_folder(settings: InferenceConfig, sweep: Sweep) -> Path:
@@ -142,9 +162,9 @@ def _choose_folder(settings: InferenceConfig, sweep: Sweep) -> Path:
     return Path(settings.out)
 
 
-def _check_folder(folder: Path, run: Path | None, real: Path | None) -> None:
+def _check_folder(folder: Path, runs: Sequence[RunArgument], real: Path | None) -> None:
     """Raise ConfigError if the videos would end up in the run's models or among the real videos."""
-    if run and folder.resolve() == run.resolve():
+    if any(folder.resolve() == run.path.resolve() for run in runs):
         raise ConfigError(f"--out {folder} is the run itself. Pass --out {folder / 'comparison'}.")
     if real and folder.resolve().is_relative_to(real.resolve()):
         raise ConfigError(

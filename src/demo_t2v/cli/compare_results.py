@@ -50,34 +50,40 @@ def make_scorer(
 
 
 def write_results(
-    comparison: Comparison, workloads: Sequence[Workload], folder: Path, scorer: FolderScorer
+    comparison: Comparison, folder: Path, scorer: FolderScorer, training: Sequence[str] = ()
 ) -> None:
-    """Write the side-by-side video, the figure, the scores and the report."""
+    """Write the side-by-side video, the figure, the scores and the report.
+
+    If several runs are compared, `training` has the notes on how they were trained.
+    """
     from demo_t2v.data.folder import FIGURE_NAME, SIDE_BY_SIDE_NAME
     from demo_t2v.evaluation.folder_scores import LabeledFolder, score_folders
     from demo_t2v.evaluation.report.files import replace_report_file
+    from demo_t2v.evaluation.report.seeds import RunColumns
     from demo_t2v.visualization.comparison import (
         ComparedColumn,
         write_comparison_figure,
         write_comparison_video,
     )
 
+    workloads = comparison.workloads
     workloads[0].loaded.clear()  # the metric networks may need the memory
     free_memory()
     jobs = [*workloads[0].list_files()]
-    columns = [
-        ComparedColumn(column.label, [*work.list_files().values()], work.config.fps)
-        for column, work in zip(comparison.columns, workloads, strict=True)
-    ]
+    folders = []
+    first_runs: dict[str, ComparedColumn] = {}
+    for column, work in zip(comparison.columns, workloads, strict=True):
+        files = [*work.list_files().values()]
+        folders.append(LabeledFolder(column.label, work.folder.path, [f.name for f in files]))
+        key = column.group if training else column.name
+        first_runs.setdefault(key, ComparedColumn(column.group, files, work.config.fps))
+    columns = [*first_runs.values()]
     video, figure = folder / SIDE_BY_SIDE_NAME, folder / FIGURE_NAME
     with progress_bar("tiling the videos", None), replace_report_file(video) as new:
         write_comparison_video(jobs, columns, new)
     with progress_bar("drawing the figure", None), replace_report_file(figure) as new:
         write_comparison_figure(jobs, columns, new)
-    folders = [
-        LabeledFolder(column.label, work.folder.path, [file.name for file in column.files])
-        for column, work in zip(columns, workloads, strict=True)
-    ]
+    runs = RunColumns(comparison.columns, training) if training else None
     with progress_bar("scoring", None):
-        scores = score_folders(folders, folder, scorer, _SIZE_REMEDY)
+        scores = score_folders(folders, folder, scorer, _SIZE_REMEDY, runs)
     print_scores(replace(scores, files=[folder / "report.html", video, figure]))

@@ -202,7 +202,9 @@ def print_scores(scores: FolderScores) -> None:
             if section.tests:
                 baseline = section.columns[0].subject
                 print_tables(f"* differs significantly from {baseline} (p < 0.05).")
-            print_tables(*_list_similarity_notes(scores), *section.untested)
+            if section.run_counts:
+                print_tables("Each value is the mean over a label's training runs.")
+            print_tables(*section.caveats, *_list_similarity_notes(scores), *section.untested)
         print_tables(*format_missing_metrics(m for item in scores.results for m in item.metrics))
     for file in scores.files:
         typer.echo(file)
@@ -218,10 +220,7 @@ def _list_similarity_notes(scores: FolderScores) -> list[str]:
 def _build_tables(section: Section) -> Iterator[Table]:
     """Yield tables with one row for each of the report's columns, without the intervals."""
     from demo_t2v.evaluation.report.rendering import format_number
-    from demo_t2v.evaluation.report.sections import format_pair
-    from demo_t2v.evaluation.statistics import ALPHA
 
-    significant = {(metric, pair) for metric, pair, test in section.tests if test.p < ALPHA}
     label_width = min(max(cell_len(item.subject) for item in section.columns), _MAX_LABEL_WIDTH)
     widths = {name: max(_NUMBER_WIDTH, *map(len, name.split())) for name in section.metrics}
     for names in _split_to_fit(widths, Console().width - label_width - _CELL_PADDING - 1):
@@ -229,12 +228,11 @@ def _build_tables(section: Section) -> Iterator[Table]:
         for name in names:
             table.add_column(f"{name} {section.metrics[name]}".strip(), width=widths[name])
         for item in section.columns:
-            pair = format_pair(item, section.columns[0])
             values = {name: format_number(found.value) for name, found in item.estimates.items()}
             cells = []
             for name in names:
                 value = values.get(name, "-")
-                cells.append(f"{value} *" if (name, pair) in significant else value)
+                cells.append(f"{value} *" if section.is_significant(name, item) else value)
             if item.videos or values.keys() & names:  # the references have only one metric
                 table.add_row(item.subject, *cells)
         yield table

@@ -30,6 +30,7 @@ from demo_t2v.evaluation.motion_references import MotionReferences
 from demo_t2v.evaluation.report.comparable import suggest_common_rate
 from demo_t2v.evaluation.report.files import format_score_table, write_report, write_report_file
 from demo_t2v.evaluation.report.sections import Section, compare_with_baseline
+from demo_t2v.evaluation.report.seeds import Bounds, RunColumns
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
@@ -92,6 +93,11 @@ class FolderScorer:
     def _metrics(self) -> tuple[list[Metric], list[MetricResult]]:
         with report_phase("loading the metrics"):
             return make_metrics(self.networks, self.real is not None, self.device)
+
+    @property
+    def bounds(self) -> Bounds:
+        """The possible values of each metric."""
+        return {metric.name: metric.bounds for metric in self._metrics[0]}
 
     def check(self, num_frames: int) -> None:
         """Check that videos of this length can be scored, before any time is spent on generation.
@@ -215,21 +221,30 @@ def _check_length(metrics: Sequence[Metric], num_frames: int) -> None:
 
 
 def score_folders(
-    folders: Sequence[LabeledFolder], out: Path | None, scorer: FolderScorer, size_remedy: str = ""
+    folders: Sequence[LabeledFolder],
+    out: Path | None,
+    scorer: FolderScorer,
+    size_remedy: str = "",
+    runs: RunColumns | None = None,
 ) -> FolderScores:
     """Score the folders, and compare each with the first. See `score_sets`."""
     with report_phase("listing the videos"):
         sets = select_videos(folders, scorer.real)
-    return score_sets(sets, out, scorer, size_remedy)
+    return score_sets(sets, out, scorer, size_remedy, runs)
 
 
 def score_sets(
-    sets: Sequence[VideoSet], out: Path | None, scorer: FolderScorer, size_remedy: str = ""
+    sets: Sequence[VideoSet],
+    out: Path | None,
+    scorer: FolderScorer,
+    size_remedy: str = "",
+    runs: RunColumns | None = None,
 ) -> FolderScores:
     """Score the sets, and write their results, the per-video scores and a report into `out`.
 
     Each result is saved as soon as it is computed, and is reused while it is valid. Without `out`,
-    nothing is written. For `size_remedy`, see `describe_settings_mismatch`.
+    nothing is written. For `size_remedy`, see `describe_settings_mismatch`. With `runs`, the report
+    averages the training seeds of each label.
 
     Raises:
         UserError: If a video or a metric's weights are invalid, or `out` cannot be created.
@@ -250,9 +265,13 @@ def score_sets(
         if files and results[-1] != found:
             replace_results(results[-1], files[index])
     with report_phase("comparing the results"):
-        sections = [compare_with_baseline(results, size_remedy)]
+        if runs:
+            sections = [runs.compare(results, scorer.bounds, size_remedy)]
+        else:
+            sections = [compare_with_baseline(results, size_remedy)]
     if out is not None:
-        write_report_file(out / SCORE_TABLE, format_score_table(results))
+        table = format_score_table(results, runs.list_fields() if runs else ())
+        write_report_file(out / SCORE_TABLE, table)
         files += [out / SCORE_TABLE, *write_report(sections, out)]
     return FolderScores(results, sections, files)
 

@@ -40,8 +40,19 @@ class AxisValue:
 
 
 @dataclass(frozen=True)
+class RunValue(AxisValue):
+    """The latest weights of one of several training runs."""
+
+    group: str
+    """The label that the run shares with the other training seeds of its method."""
+    run: str
+    """The public name of the run's folder."""
+    seed: int | None
+
+
+@dataclass(frozen=True)
 class Axis:
-    """A varied option, or the snapshots of a training run."""
+    """A varied option, the snapshots of a training run, or several runs."""
 
     name: str
     """The option's flag without dashes, or the name of the run."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations, product
 from pathlib import Path
 from typing import Any, Final, Self
@@ -15,8 +15,14 @@ from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.limits import MAX_COMPARED_COLUMNS, MAX_VIDEOS
 from demo_t2v.core.messages import inform
-from demo_t2v.inference.axes import Axis, AxisValue
+from demo_t2v.inference.axes import Axis, AxisValue, RunValue
 from demo_t2v.inference.column_loras import list_experts, share_distilled_settings, share_experts
+from demo_t2v.inference.jobs import split_batches
+from demo_t2v.inference.run_labels import RunArgument
+from demo_t2v.inference.synthetic.default_model import (
+    choose_base_model,
+    get_built_in_model_option,
+)
 from demo_t2v.inference.workload import DEPENDENT_OPTIONS
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.run_snapshots import read_run_snapshots
@@ -35,6 +41,10 @@ class Column:
     label: str
     name: str
     config: InferenceConfig
+    group: str
+    """The label in the report. Columns that differ only in their training seed share it."""
+    run: RunValue | None
+    """The column's training run, if several are compared."""
 
 
 @dataclass(frozen=True)
@@ -45,18 +55,19 @@ class Sweep:
     """The settings that all columns share."""
     axes: Sequence[Axis]
     run: Axis | None = None
-    """The first axis, if it holds the snapshots of a training run."""
+    """The first axis, if it holds the snapshots of a training run, or several runs."""
 
     @classmethod
     def create(
         cls,
         config: InferenceConfig,
         varied: Sequence[Axis],
-        run: Path | None = None,
+        run: RunArgument | Sequence[RunValue] | None = None,
         typed: Collection[str] = (),
     ) -> Self:
         """Combine the `varied` options with the base and the snapshots of a training `run`.
 
+        If `run` lists several runs, each contributes its latest weights instead.
         `typed` lists the keys of `config` that come from the command line. A varied option replaces
         only the value of a config file. Any other LoRA of `config` stays in every column.
 
@@ -64,7 +75,11 @@ class Sweep:
             UserError: If the axes conflict with each other or with a typed option, if they have too
                 many combinations, or if the run has nothing to compare.
         """
-        run_axis = None if run is None else _read_run_axis(run, config)
+        run_axis = None
+        if isinstance(run, RunArgument):
+            run_axis = _read_run_axis(run, config)
+        elif run:
+            run_axis = _make_runs_axis(run, config, varied)
         axes = [run_axis, *varied] if run_axis else [*varied]
         _check_axes(axes, run_axis)
         replaced = {key for axis in varied for key in axis.replaced_keys}
@@ -158,7 +173,10 @@ class Sweep:
         name = "_".join(values[number].name for number in self._order_axes() if number in values)
         if len(name) > _MAX_NAME_LENGTH:
             name = slugify(name, _MAX_NAME_LENGTH)
-        return Column(", ".join(value.label for value in values.values()), name, config)
+        label = ", ".join(value.label for value in values.values())
+        group = ", ".join(v.group if isinstance(v, RunValue) else v.label for v in values.values())
+        run = next((value for value in values.values() if isinstance(value, RunValue)), None)
+        return Column(label, name, config, group, run)
 
     def _check_values_differ(self, number: int, cells: Mapping[tuple[int, ...], Hashable]) -> None:
         axis = self.axes[number]
@@ -281,14 +299,17 @@ def _prepend_loras(config: InferenceConfig, shared: InferenceConfig) -> Inferenc
     return _update(config, options)
 
 
-def _read_run_axis(path: Path, config: InferenceConfig) -> Axis:
+def _read_run_axis(argument: RunArgument, config: InferenceConfig) -> Axis:
     """List a run's base and snapshots. `config.model` replaces the base, if set."""
+    path = argument.path
     run = read_run_snapshots(path)
     key = "lora" if run.is_lora else "model"
     values = [
         AxisValue(label, slugify(label, 40), {key: str(folder)})
         for label, folder in run.snapshots.items()
     ]
+    if argument.label:
+        values = [replace(value, label=f"{argument.label}, {value.label}") for value in values]
     if run.is_lora or "model" in config.model_fields_set:
         values.insert(0, AxisValue(_BASE, _BASE, {}))
     elif base := run.find_base():
@@ -301,11 +322,38 @@ def _read_run_axis(path: Path, config: InferenceConfig) -> Axis:
     return Axis(path.resolve().name, key, values)
 
 
+def _make_runs_axis(
+    runs: Sequence[RunValue], config: InferenceConfig, varied: Sequence[Axis]
+) -> Axis:
+    """List several runs. Each LoRA gets its own base model, unless the command chooses one."""
+    has_model = "model" in config.model_fields_set or any(axis.key == "model" for axis in varied)
+    values = []
+    for run in runs:
+        if has_model and "model" in run.options:
+            raise ConfigError(
+                f"{run.run} trained a full model, so it cannot be applied to another one. Remove "
+                "`model` from the options, from --vary and from the config file."
+            )
+        base = None
+        if not has_model and "lora" in run.options:
+            base = choose_base_model(InferenceConfig(lora=run.options["lora"]))
+        model = {"model": get_built_in_model_option(base.name)} if base else {}
+        values.append(replace(run, options={**run.options, **model}))
+    key = "lora" if any("lora" in run.options for run in runs) else "model"
+    return Axis(f"runs {runs[0].group}", key, values)
+
+
 def _adopt_run_defaults(configs: Sequence[InferenceConfig], run: Axis) -> list[InferenceConfig]:
     """Give all combinations the defaults of a run's last snapshot. The run is their first axis."""
+    count = len(configs) // len(run.values)
+    if isinstance(run.values[0], RunValue):  # each of several runs keeps its own defaults
+        adopted = []
+        for value, own in zip(run.values, split_batches(configs, count), strict=True):
+            lora = value.options.get("lora")
+            adopted += _adopt_clip_shape(own, Path(lora)) if lora else [*own]
+        return adopted
     if run.key == "lora":
         return _adopt_clip_shape(configs, Path(run.values[-1].options["lora"]))
-    count = len(configs) // len(run.values)
     return [*map(_adopt_defaults, configs[:count], configs[-count:]), *configs[count:]]
 
 

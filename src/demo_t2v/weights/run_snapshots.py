@@ -30,6 +30,8 @@ class RunSnapshots:
     is_lora: bool
     source: SourceModel | None
     """The model that the run started from, if it is recorded."""
+    latest_step: int | None
+    """The step of the last snapshot, or None if it is unknown."""
 
     def find_base(self) -> str | None:
         """Return the name of the model that the run started from, or None if it had none.
@@ -71,14 +73,16 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
         state = CheckpointState.read(folders[0])
     final_step = find_export_step(run, exported) if has_final else None
     snapshots = {}
-    for step in _select_steps([*map(parse_step, folders)], final_step):
+    steps = _select_steps([*map(parse_step, folders)], final_step)
+    for step in steps:
         if step == final_step:
             snapshots[f"final (step {step})"] = run.final
         else:
             snapshots[f"step {step}"] = run.get_checkpoint(step)
     if has_final and final_step is None:
         snapshots["final"] = run.final
-    return RunSnapshots(snapshots, is_lora, state.get_source("base") if state else None)
+    source = state.get_source("base") if state else None
+    return RunSnapshots(snapshots, is_lora, source, None if "final" in snapshots else steps[-1])
 
 
 def find_run(path: Path) -> RunFolder:

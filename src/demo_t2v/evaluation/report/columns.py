@@ -25,6 +25,8 @@ class Column(EvaluationResults):
 
     short_name: str = ""
     """The header without options. Several columns can share a short name."""
+    runs: int = 0
+    """The number of training runs that the column averages, or 0 if the report averages none."""
 
 
 def name_columns(columns: Sequence[tuple[Path, EvaluationResults]]) -> list[Column]:

@@ -7,7 +7,7 @@ import hashlib
 import io
 import logging
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -74,9 +74,18 @@ def _hash_lines(file: Path) -> bytes:
     return hashlib.sha256(b"\n".join(file.read_bytes().splitlines())).hexdigest().encode()
 
 
-def format_score_table(results: Sequence[EvaluationResults]) -> str:
-    """Return a table with one row per video. Its byte order mark tells Excel the encoding."""
-    rows = [{"column": item.subject, **row} for item in results for row in item.videos]
+def format_score_table(
+    results: Sequence[EvaluationResults], fields: Sequence[Mapping[str, Any]] = ()
+) -> str:
+    """Return a table with one row per video. Its byte order mark tells Excel the encoding.
+
+    `fields` has further values for the rows of each result.
+    """
+    rows = [
+        {"column": item.subject, **own, **row}
+        for item, own in zip(results, fields or [{}] * len(results), strict=True)
+        for row in item.videos
+    ]
     keys = dict.fromkeys((*_FIRST_KEYS, *(key for row in rows for key in row if key != "sha256")))
     stream = io.StringIO()
     writer = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)

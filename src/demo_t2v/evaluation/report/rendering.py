@@ -25,7 +25,8 @@ from demo_t2v.evaluation.report.players import Gallery
 from demo_t2v.evaluation.report.sections import Section
 from demo_t2v.evaluation.report.text_width import split_to_fit, wrap_to_width
 from demo_t2v.evaluation.results import EvaluationResults, drop_rounding_error, format_key
-from demo_t2v.evaluation.statistics import MIN_INTERVAL_VIDEOS, Estimate
+from demo_t2v.evaluation.seed_tests import SeedTestResult
+from demo_t2v.evaluation.statistics import MIN_INTERVAL_VIDEOS, Estimate, RunEstimate
 from demo_t2v.evaluation.templates import render_template
 
 TEST_CAPTION: Final = (
@@ -34,7 +35,12 @@ TEST_CAPTION: Final = (
     "report. A difference is significant if p < 0.05, in which case the interval excludes 0. "
     "No interval is shown if there are too few prompts."
 )
-TEST_HEAD: Final = ("metric", "models", "difference", "videos", "test", "p", "significant")
+SEED_TEST_CAPTION: Final = (
+    "Tests across training seeds: difference of the runs' means (first label minus second) with "
+    "its 95% confidence interval. The t-test is paired if both labels have the same seeds. "
+    "P-values and intervals are Holm-adjusted for all tests in this report. A difference is "
+    "significant if p < 0.05. The tests hold for these prompts and sampling seeds."
+)
 _NAME_WIDTH: Final = 12.5
 """The width in em of a model's name in the HTML report. Screen fonts need up to 25% more."""
 _DIGIT_WIDTH: Final = 8
@@ -67,6 +73,8 @@ def render_report(ending: str, sections: Sequence[Section], gallery: Gallery | N
         sections=sections,
         gallery=gallery or Gallery(),
         section_tables=build_section_tables,
+        list_label_rows=list_label_rows,
+        describe_marks=describe_marks,
         split_metric_table=split_metric_table,
         find_common_count=find_common_count,
         number_non_latin_names=number_non_latin_names,
@@ -87,6 +95,11 @@ def build_section_tables(section: Section) -> list[TextTable]:
     caption = f"{section.title}, without confidence intervals."
     if _has_intervals(section):
         caption = f"{section.title}, with 95% confidence intervals in parentheses."
+    if section.run_counts:
+        caption = (
+            f"{section.title}: means over training runs, with 95% confidence intervals across the "
+            "runs in parentheses."
+        )
     tests = [
         [
             metric,
@@ -99,8 +112,23 @@ def build_section_tables(section: Section) -> list[TextTable]:
         ]
         for metric, models, test in section.tests
     ]
-    metric_table = TextTable(caption, head, rows)
-    return [metric_table, TextTable(TEST_CAPTION, TEST_HEAD, tests)] if tests else [metric_table]
+    metric_table = TextTable(f"{caption} {describe_marks(section)}".strip(), head, rows)
+    caption, unit = (SEED_TEST_CAPTION, "runs") if section.run_counts else (TEST_CAPTION, "videos")
+    test_head = ("metric", "models", "difference", unit, "test", "p", "significant")
+    return [metric_table, TextTable(caption, test_head, tests)] if tests else [metric_table]
+
+
+def describe_marks(section: Section) -> str:
+    """Explain the mark of significant differences, or return "" if the section has no tests."""
+    baseline = section.columns[0].subject
+    return f"* marks a significant difference from {baseline} (p < 0.05)." if section.tests else ""
+
+
+def list_label_rows(table: TextTable) -> TextTable:
+    """Transpose the table of metrics of training runs, so that each label has a row."""
+    names, _, *columns = zip(table.head, *table.rows, strict=True)
+    counts = " or ".join(dict.fromkeys(row[1] for row in table.rows))
+    return TextTable(f"{table.caption} Videos per run: {counts}.", ("label", *names[1:]), columns)
 
 
 def _tabulate_metrics(section: Section) -> list[list[str]]:
@@ -109,23 +137,31 @@ def _tabulate_metrics(section: Section) -> list[list[str]]:
     for metric, arrow in section.metrics.items():
         estimates = [item.estimates.get(metric) for item in section.columns]
         counts = sorted({estimate.count for estimate in estimates if estimate and estimate.count})
+        marks = [section.is_significant(metric, item) for item in section.columns]
         rows.append(
             [
                 f"{metric}\N{NO-BREAK SPACE}{arrow}".strip(),
                 " or ".join(map(str, counts)),
-                *map(_format_estimate, estimates),
+                *map(_format_estimate, estimates, marks),
             ]
         )
+    if section.run_counts:
+        videos = str(len(section.columns[0].videos))
+        rows.insert(1, ["runs", videos, *(str(count or "-") for count in section.run_counts)])
     return rows
 
 
-def _format_estimate(estimate: Estimate | None) -> str:
-    return _format_with_interval(estimate.value, _get_shown_interval(estimate)) if estimate else "-"
+def _format_estimate(estimate: Estimate | None, is_significant: bool) -> str:
+    if estimate is None:
+        return "-"
+    mark = " *" if is_significant else ""
+    return _format_with_interval(estimate.value, _get_shown_interval(estimate), mark)
 
 
 def _get_shown_interval(result: Estimate | PairedTestResult) -> tuple[float, float] | None:
     """Return the interval, unless it is from too few videos, as in imported or older results."""
-    return result.interval if result.count >= MIN_INTERVAL_VIDEOS else None
+    is_across_runs = isinstance(result, RunEstimate | SeedTestResult)
+    return result.interval if is_across_runs or result.count >= MIN_INTERVAL_VIDEOS else None
 
 
 def _has_intervals(section: Section) -> bool:
@@ -133,9 +169,11 @@ def _has_intervals(section: Section) -> bool:
     return any(map(_get_shown_interval, estimates))
 
 
-def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:
+def _format_with_interval(
+    value: float, interval: tuple[float, float] | None, mark: str = ""
+) -> str:
     ends = f"\n({format_number(interval[0])} to {format_number(interval[1])})" if interval else ""
-    return format_number(value) + ends
+    return format_number(value) + mark + ends
 
 
 def format_settings(results: EvaluationResults) -> dict[str, str]:

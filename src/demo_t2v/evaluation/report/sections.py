@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import sort_paths
@@ -36,7 +36,11 @@ from demo_t2v.evaluation.report.metric_names import (
     unify_extractor_names,
 )
 from demo_t2v.evaluation.report.published import quote_paper
-from demo_t2v.evaluation.report.setting_notes import describe_models, describe_setting_differences
+from demo_t2v.evaluation.report.setting_notes import (
+    describe_models,
+    describe_setting_differences,
+    have_same_weights,
+)
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
@@ -44,7 +48,7 @@ from demo_t2v.evaluation.results import (
     read_results,
     sort_rows,
 )
-from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.statistics import ALPHA, Estimate
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
     REAL_CLIPS,
@@ -54,6 +58,10 @@ from demo_t2v.evaluation.synthetic.score import (
 
 ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
 """Arrows appended to metric names to show whether higher or lower is better."""
+FIXED_WEIGHTS_NOTE: Final = (
+    "The tests hold for these weights only. Training again with another training seed can change "
+    "the scores as much, so they do not show that one training method is better."
+)
 _TARGET_DECIMALS: Final = 4
 """Smaller differences in the references' similarity are rounding errors."""
 
@@ -70,6 +78,23 @@ class Section:
     notes: Sequence[str]
     untested: Sequence[str] = ()
     """The `notes` that say why a column is not tested against the baseline."""
+    caveats: Sequence[str] = ()
+    """The `notes` that say what was compared, and what the tests do not show."""
+
+    def with_caveats(self, caveats: Sequence[str]) -> Self:
+        """Return a copy whose notes start with `caveats`."""
+        return replace(self, notes=[*caveats, *self.notes], caveats=[*caveats, *self.caveats])
+
+    @property
+    def run_counts(self) -> list[int]:
+        """The number of training runs in each column, or [] if no column averages runs."""
+        counts = [item.runs if isinstance(item, Column) else 0 for item in self.columns]
+        return counts if any(counts) else []
+
+    def is_significant(self, metric: str, column: EvaluationResults) -> bool:
+        """Return True if a column's value differs significantly from that of the first column."""
+        pairs = format_pair(column, self.columns[0]), format_pair(self.columns[0], column)
+        return any(m == metric and pair in pairs and test.p < ALPHA for m, pair, test in self.tests)
 
     @property
     def metrics(self) -> dict[str, str]:
@@ -126,7 +151,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     pairs = [_collect_paired_values([*combinations(results, 2)]) for _, results, _ in tables]
     tests = iter(run_paired_tests([values for item in pairs for *_, values in item]))
     return [
-        _build_section(
+        build_section(
             title, results, [(metric, models, next(tests)) for metric, models, _ in item], name
         )
         for (title, results, name), item in zip(tables, pairs, strict=True)
@@ -151,7 +176,7 @@ def compare_with_baseline(results: Sequence[EvaluationResults], size_remedy: str
     else:
         outcomes = run_paired_tests([values for *_, values in pairs])
         tests = [(pair[0], pair[1], test) for pair, test in zip(pairs, outcomes, strict=True)]
-    return _build_section("Scores", columns, tests, None, notes)
+    return build_section("Scores", columns, tests, None, notes)
 
 
 def format_pair(one: EvaluationResults, other: EvaluationResults) -> str:
@@ -197,7 +222,7 @@ def match_videos_across_results(
     return [(text, rows) for (text, _), rows in found.items() if len(rows) == len(results)]
 
 
-def _build_section(
+def build_section(
     title: str,
     results: Sequence[Column],
     tests: Sequence[tuple[str, str, PairedTestResult]],
@@ -225,6 +250,7 @@ def _build_section(
     tested = {metric for metric, *_ in tests}
     untested = [name for name, count in names.items() if count > 1 and name not in tested]
     is_explained = bool(differences or mismatches) and not tests
+    is_explained |= bool(results[0].runs)  # `mismatches` covers every test across seeds
     if untested and not is_explained and not is_synthetic:  # synthetic scores are always paired
         needs = "which requires per-video values for at least two matching prompts or names"
         notes.append(f"{', '.join(untested)}: no paired test, {needs}.")
@@ -233,7 +259,10 @@ def _build_section(
     notes += quote_notes
     title = f"{title}: {protocol}" if protocol else title
     columns = [*results, *_build_reference_columns(results), *quoted]
-    return Section(title, columns, tests, notes, mismatches)
+    section = Section(title, columns, tests, notes, mismatches)
+    if tests and not results[0].runs and not have_same_weights(results):
+        return section.with_caveats([FIXED_WEIGHTS_NOTE])
+    return section
 
 
 def _build_reference_columns(results: Sequence[Column]) -> list[EvaluationResults]:

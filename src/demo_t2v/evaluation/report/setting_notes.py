@@ -6,7 +6,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, Final
 
 from demo_t2v.backbones.specs import DEMO, WAN
-from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
+from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS, TRANSFORMERS
 from demo_t2v.evaluation.generation_settings import (
     DEFAULT_NEGATIVE_PROMPT,
     NEGATIVE_PROMPT,
@@ -78,6 +78,15 @@ def describe_models(results: Sequence[EvaluationResults], short_names: Sequence[
         return [f"Model: {next(iter(columns))}."]
     sentences = (f"For {' and '.join(names)}: {text}." for text, names in columns.items())
     return [" ".join(["Models.", *sentences])]
+
+
+def have_same_weights(results: Sequence[EvaluationResults]) -> bool:
+    """Return True if all results are known to come from one model, with the same LoRAs."""
+    models = {item.settings.get("fingerprint") for item in results}
+    settings = [read_settings(item) for item in results]
+    keys = ("lora", "motion_word", *TRANSFORMERS)
+    additions = {tuple(identify_setting(own, key) for key in keys) for own in settings}
+    return None not in models and len(models) == len(additions) == 1
 
 
 def _format_names(names: Sequence[str]) -> list[str]:
