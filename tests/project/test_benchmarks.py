@@ -54,6 +54,7 @@ FOLDER = ROOT / "benchmarks"
         ("prompt_to_file.py --rounds 1", "imports"),
         ("known_motion.py --videos 1 --size 64 64", "| Pan by 6 px | 6.00 |"),
         ("motion_similarity.py --objects 2", "34 clips: accuracy"),
+        ("training_seeds.py --reports 4", "| 5, other seeds |"),
         ("pairing.py --clips 3", "3 rows: "),
         ("output_folder.py --videos 3", "3 videos, one new video: "),
         ("autoencoder.py --clips 1", "1 real clips: object correct in 1, motion correct in 1"),
