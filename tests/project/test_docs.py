@@ -20,8 +20,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import typer
 import yaml
+from diffusers import DDPMScheduler
 from packaging.requirements import Requirement
 from pydantic import TypeAdapter
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -33,9 +35,11 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.benchmark_config import list_builtin_benchmarks
 from demo_t2v.evaluation.synthetic.score import read_report
+from demo_t2v.losses import objective
 from demo_t2v.training.config import (
     AnyTrainConfig,
     OneOrMoreDatasets,
+    denoiser,
 )
 from demo_t2v.training.metrics import read_records
 from helpers import in_process
@@ -63,6 +67,8 @@ OTHERS = {
     "cp",
     "mkdir",
     "curl",
+    "for",
+    "done",
     "rm",
     "hf",
     "make",
@@ -392,6 +398,18 @@ def test_trial_run_of_the_contributor_guide_works(tmp_path: Path) -> None:
     }
     assert len(list(tmp_path.glob("outputs/try/*.mp4"))) == 1
     assert_only_ignored_files_are_new(tmp_path)
+
+
+def test_loss_of_the_guide_works_in_the_objective() -> None:
+    function, entry, field = (text for _, text in blocks(ROOT / "docs/test_a_loss.md", "py"))
+    names = {**vars(objective), **vars(denoiser)}
+    exec(f"{function}\nterm, = {entry}\n{field}", names)
+    latents = torch.arange(3.0).reshape(1, 1, 3, 1, 1) * 2
+    batch = objective.DenoiserBatch(latents, latents, torch.tensor([5]), None, None, None)
+    owner = objective.Objective(DDPMScheduler(prediction_type="sample"))
+    inputs = objective.LossInputs(batch, latents, objective.DenoiserOutput(latents), owner)
+    assert names["term"].compute(inputs) == 4
+    assert names[names["term"].weight_key] == 0
 
 
 def assert_only_ignored_files_are_new(folder: Path) -> None:
