@@ -29,7 +29,7 @@ from helpers.systems import needs_posix
         ("learn-motion clip", "--model", "--model"),
         ("evaluate videos folder", "--clip", "--clip"),
         ("evaluate sprites.yaml", "--model", "--model"),
-        ("data shards", "--csv", "--csv"),
+        ("data shards", "--captions", "--csv"),
         ("convert a b", "--base", "--base"),
     ],
 )

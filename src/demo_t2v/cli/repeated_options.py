@@ -22,22 +22,22 @@ _REMEDIES: Final = {
 
 def describe_repeated_input(command: Any, args: Sequence[str]) -> str:
     """Return an error message if an option got two different inputs, or else ""."""
-    seen: dict[str, str] = {}
-    for option, value in _iter_option_values(command, args):
+    seen: dict[str, tuple[str, str]] = {}
+    for option, name, value in _iter_option_values(command, args):
         flag = option.opts[0]
         is_path = isinstance(option.metavar, PathMetavar) and flag not in _OUTPUTS
         if option.multiple or not (is_path or flag in _TEXT_INPUTS):
             continue
-        first = seen.setdefault(flag, value)
+        typed, first = seen.setdefault(flag, (name, value))
         if first.rstrip("/\\") != value.rstrip("/\\"):
             shown = (quote_value(get_public_name(v) if "://" in v else v) for v in (first, value))
             remedy = _REMEDIES.get(flag, "Remove one of them.")
-            return f"Expected one {flag}, but got {' and '.join(shown)}. {remedy}"
+            return f"Expected one {typed}, but got {' and '.join(shown)}. {remedy}"
     return ""
 
 
-def _iter_option_values(command: Any, args: Sequence[str]) -> Iterator[tuple[Any, str]]:
-    """Yield each typed option that takes a value, with that value."""
+def _iter_option_values(command: Any, args: Sequence[str]) -> Iterator[tuple[Any, str, str]]:
+    """Yield each typed option that takes a value, with its typed name and its value."""
     options = {
         flag: option
         for option in command.params
@@ -52,4 +52,4 @@ def _iter_option_values(command: Any, args: Sequence[str]) -> Iterator[tuple[Any
         canonical = f"--{normalize_flag(name[2:])}" if name.startswith("--") else name
         if option := options.get(name) or options.get(canonical):
             for given in [value] if equals else islice(remaining, 1):
-                yield option, given
+                yield option, name, given
