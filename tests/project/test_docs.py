@@ -403,7 +403,7 @@ def test_trial_run_of_the_contributor_guide_works(tmp_path: Path) -> None:
 def test_loss_of_the_guide_works_in_the_objective() -> None:
     function, entry, field = (text for _, text in blocks(ROOT / "docs/test_a_loss.md", "py"))
     names = {**vars(objective), **vars(denoiser)}
-    exec(f"{function}\nterm, = {entry}\n{field}", names)
+    exec(f"{function}\n{entry}\nterm, = LOSS_TERMS\n{field}", names)
     latents = torch.arange(3.0).reshape(1, 1, 3, 1, 1) * 2
     batch = objective.DenoiserBatch(latents, latents, torch.tensor([5]), None, None, None)
     owner = objective.Objective(DDPMScheduler(prediction_type="sample"))
