@@ -196,6 +196,16 @@ def test_settings_without_effect_may_differ_between_seeds(work):  # noqa: ARG001
     assert "all runs have the same training settings" in describe("a0 a1")
 
 
+def test_run_from_before_a_loss_existed_did_not_use_its_default_weight(work):  # noqa: ARG001
+    set_values("a1", video_motion_weight=0.1)
+    edit_json("a0/config_history.json", lambda h: h[0]["values"].pop("video_motion_weight"))
+    assert "For a0: video_motion_weight 0. For a1: video_motion_weight 0.1." in describe("a0 a1")
+
+
+def test_checkpoint_of_the_last_step_stands_for_its_run(work):  # noqa: ARG001
+    assert describe("a0 b0/checkpoints/00000002") == describe("a0 b0")
+
+
 def test_labels_may_differ_in_their_base_steps_and_data(work):  # noqa: ARG001
     for change in (change_base, stop_early, change_clips):
         change("a1")

@@ -5,6 +5,8 @@ from math import sqrt
 
 import pytest
 
+from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
+from demo_t2v.evaluation.folder_scores import FolderScorer
 from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import FIXED_WEIGHTS_NOTE, compare_with_baseline
 from demo_t2v.evaluation.report.seeds import ScoredRun, compare_runs
@@ -104,6 +106,21 @@ def test_report_says_why_there_is_no_test(labels, reason):
     assert not section.tests
     assert reason in " ".join(section.untested)
     assert reason in render_report("md", [section])
+
+
+def test_column_that_all_runs_share_does_not_ask_for_more_runs():
+    runs = [ScoredRun("ours", seed, make_results("ours", seed)) for seed in range(2)]
+    off = ScoredRun("off", None, make_results("off", 5), is_shared=True)
+    (note,) = compare_runs([off, *runs], [], {}).untested
+    assert note.endswith("the same videos for off. List another value first in --vary.")
+    (note,) = compare_runs([*runs, off], [], {}).untested
+    assert note.endswith("the same videos for off.")
+
+
+def test_intervals_across_runs_know_the_range_of_each_default_metric():
+    bounds = FolderScorer(FeatureExtractorConfig(), "cpu").bounds
+    assert bounds["dynamic degree (Lucas-Kanade)"] == (0, 100)
+    assert bounds["motion similarity"] == (-1, 1)
 
 
 def test_metric_that_a_run_lacks_is_not_averaged():

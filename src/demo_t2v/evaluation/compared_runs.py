@@ -117,7 +117,8 @@ def _name(run: TrainedRun) -> str:
 def _read_run(argument: RunArgument) -> TrainedRun:
     run, path = TrainedRun.read(argument.path), argument.path
     named = path.parent if path.suffix == ".safetensors" else path
-    if RunFolder.containing(path) and named.resolve() != run.weights.resolve():
+    latest = [run.weights, *([] if run.step is None else [run.folder.get_checkpoint(run.step)])]
+    if RunFolder.containing(path) and named.resolve() not in map(Path.resolve, latest):
         key = "lora" if run.is_lora else "model"
         raise ConfigError(
             f"Several runs are compared by their latest weights, and {path} does not hold those. "

@@ -26,7 +26,7 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics, hash_videos
 from demo_t2v.evaluation.metrics import MOTION_SIMILARITY
 from demo_t2v.evaluation.metrics.metric import Metric, is_fvd
-from demo_t2v.evaluation.motion_references import MotionReferences
+from demo_t2v.evaluation.motion_references import SIMILARITY_BOUNDS, MotionReferences
 from demo_t2v.evaluation.report.comparable import suggest_common_rate
 from demo_t2v.evaluation.report.files import format_score_table, write_report, write_report_file
 from demo_t2v.evaluation.report.sections import Section, compare_with_baseline
@@ -97,7 +97,8 @@ class FolderScorer:
     @property
     def bounds(self) -> Bounds:
         """The possible values of each metric."""
-        return {metric.name: metric.bounds for metric in self._metrics[0]}
+        bounds = {metric.name: metric.bounds for metric in self._metrics[0]}
+        return bounds | {MOTION_SIMILARITY: SIMILARITY_BOUNDS}
 
     def check(self, num_frames: int) -> None:
         """Check that videos of this length can be scored, before any time is spent on generation.

@@ -34,6 +34,7 @@ from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.visualization import normalized_flow
 
+SIMILARITY_BOUNDS: Final = (-1.0, 1.0)
 MAX_REFERENCES: Final = 32
 """Of more clips, a seeded selection of this size is used."""
 _MAX_READ_SIZE: Final = 128
@@ -135,7 +136,7 @@ class MotionReferences:
             "higher",
             partial(self._summarize, window=window, references=references),
             self.depends_on,
-            bounds=(-1.0, 1.0),
+            bounds=SIMILARITY_BOUNDS,
         )
 
     def _describe(self, window: ClipSamplingConfig, fps: float | None) -> _ReferenceMotions:

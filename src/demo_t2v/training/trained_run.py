@@ -123,9 +123,7 @@ def _read_sources(run: RunFolder) -> Mapping[str, SourceModel]:
 def _list_other_settings(one: TrainedSettings, other: TrainedSettings) -> list[str]:
     keys = [*(one.values | other.values)]
     one, other = (replace(e, values={k: _get_value(e, k) for k in keys}) for e in (one, other))
-    # A loss that the code no longer has was off in the runs that lack its weight.
-    off = [k for k in keys if k.endswith("_weight") and not (one.values[k] or other.values[k])]
-    changed = [*list_changes(one, other, {"seed", "num_steps", *off})]
+    changed = [*list_changes(one, other, {"seed", "num_steps"})]
     has_decay = one.values.get("lr_schedule") != "constant" or one.values.get("decay_steps")
     if has_decay and one.values.get("num_steps") != other.values.get("num_steps"):
         changed.append("num_steps")  # sets the learning rate of every step
@@ -133,9 +131,11 @@ def _list_other_settings(one: TrainedSettings, other: TrainedSettings) -> list[s
 
 
 def _get_value(settings: TrainedSettings, key: str) -> Any:
-    """Return a setting. One that was added to the code after the run, such as a loss, was off."""
+    """Return a setting. One that was added to the code after the run counts as its default."""
     if key in settings.values:
         return settings.values[key]
+    if key.endswith("_weight"):  # the run's code lacked this loss, whatever its default is now
+        return 0.0
     field = DenoiserTrainConfig.model_fields.get(key)
     return field.default if field and isinstance(field.default, int | float | str) else None
 

@@ -141,6 +141,7 @@ DYNAMIC_DEGREE = Metric(
         "moving pairs a frame": MOVING_PAIRS,
     },
     min_frames=2,
+    bounds=(0.0, 100.0),
 )
 """Dynamic degree: the percentage of videos with significant motion (VBench, arXiv 2311.17982).
 

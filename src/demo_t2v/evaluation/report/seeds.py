@@ -41,6 +41,8 @@ class ScoredRun:
     seed: int | None
     """The training seed. It is known and unique if several runs have the label."""
     results: EvaluationResults
+    is_shared: bool = False
+    """True if all runs give these videos, as they do with a LoRA strength of 0."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +59,7 @@ class RunColumns:
     ) -> Section:
         """Build the report's section from the results of each column."""
         runs = [
-            ScoredRun(column.group, column.run.seed if column.run else None, item)
+            ScoredRun(column.group, column.run.seed if column.run else None, item, not column.run)
             for column, item in zip(self.columns, results, strict=True)
         ]
         return compare_runs(runs, self.notes, bounds, size_remedy)
@@ -104,6 +106,10 @@ def _make_tests(
     tests, notes, skipped = [], [], []
     for column in others:
         start = f"{column.subject} is not tested against {baseline.subject}"
+        if shared := [i.subject for i in (baseline, column) if runs[i.subject][0].is_shared]:
+            remedy = " List another value first in --vary." if shared[0] == baseline.subject else ""
+            notes.append(f"{start}, because all runs give the same videos for {shared[0]}.{remedy}")
+            continue
         if single := [item.subject for item in (baseline, column) if item.runs == 1]:
             notes.append(f"{start}, because {single[0]} has only one run. {_SEEDS_REMEDY}")
             continue
