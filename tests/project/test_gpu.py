@@ -258,7 +258,15 @@ def test_commands_need_no_float64_on_the_device(place: Path, flat_folder: Path) 
     (place / "run.yaml").write_text(safe_dump(config))
     generate = ("generate", "a car", "--model", "flat", "--steps", "2", "--dtype", "float32")
     commands = [
-        (*generate, "--motion", "0: rises; 2: falls", "--cache", "deep", "--model", "model"),
+        (
+            *generate[:3],
+            "model",
+            *generate[4:],
+            "--motion",
+            "0: rises; 2: falls",
+            "--cache",
+            "deep",
+        ),
         *((*generate, "--scheduler", name) for name in ("ddim", "unipc", "euler", "heun")),
         ("explain", *generate[1:]),
         ("train", "--config", "run.yaml"),
