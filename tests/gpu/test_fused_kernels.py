@@ -47,15 +47,7 @@ def test_each_kernel_matches_float64(dtype):
 @only_on_gpu
 @pytest.mark.parametrize(
     "name",
-    [
-        "group_norm",
-        "add_layer_norm",
-        "geglu",
-        "add_with_bias",
-        "short",
-        "linear_geglu",
-        "add_linear",
-    ],
+    ["group_norm", "add_layer_norm", "geglu", "add_with_bias", "short"],
 )
 @torch.no_grad()
 def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
@@ -69,10 +61,6 @@ def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
             return ops.group_norm(frames, 32, weight, bias, 1e-5, None, True).permute(0, 2, 3, 1)
         if name == "add_with_bias":
             return ops.add_with_bias(frames, frames, bias).permute(0, 2, 3, 1)
-        if name == "linear_geglu":
-            return ops.linear_geglu(rows, small[:256] / 8, small[:2].flatten())
-        if name == "add_linear":
-            return ops.add_linear(rows, rows, small[:128] / 8, bias, 0.5)
         if name == "short":
             heads = rows.view(-1, 16, 2, 64).transpose(1, 2)
             return ops.short_attention(heads, heads, heads).transpose(1, 2)
@@ -104,7 +92,7 @@ def test_kernels_index_more_than_2_to_the_31_values(reserve, name):
 )
 def test_kernels_keep_the_result_and_repeat_it(pipe, seen, options):
     actual = assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, **options))
-    names = ("group_norm", "add_layer_norm", "linear_geglu", "add_linear", "short_attention")
+    names = ("group_norm", "add_layer_norm", "geglu", "short_attention")
     assert all(seen[name] for name in names)
     assert torch.equal(latents_of(pipe, **options), actual)
 

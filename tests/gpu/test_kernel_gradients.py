@@ -63,7 +63,6 @@ def test_checkpointed_layers_are_recomputed_with_the_kernels(unet, seen):
     unet.disable_gradient_checkpointing()
     assert relative_error(compute_gradients(unet, autocast), actual) < 2e-3
     assert with_recomputation == 2 * seen["attention_with_map"] > 0
-    assert not seen["linear_geglu"], "This kernel has no backward pass."
     unet.fused_kernels = False
     assert relative_error(actual, compute_gradients(unet, autocast)) < (1e-2 if autocast else 1e-4)
 

@@ -77,10 +77,6 @@ def list_cases(device, dtype, has_gradients):
         tensors = (draw(2, length, 3, 64, std=std) for length in (queries, keys, keys))
         return ops.short_attention, tuple(x.transpose(1, 2) for x in tensors)
 
-    def attend_across_frames():
-        joint = draw(2, 13, 3, 3, 2, 64)  # as if from one projection
-        return ops.short_attention, tuple(x.movedim(1, -2) for x in joint.unbind(-3))
-
     def attend_with_map(queries, keys):
         token_index = torch.tensor([2, -1], device=device)
         return ops.attention_with_map, (*attend(queries, keys)[1], token_index, None)
@@ -112,8 +108,6 @@ def list_cases(device, dtype, has_gradients):
         "attention, text": attend(70, 77),
         "attention, most keys": attend(5, 128),
         "attention, large scores": attend(65, 64, std=6),
-        "attention, across frames": attend_across_frames(),
-        "attention, with a map": attend_with_map(70, 77),
         "group norm, float32 weights": in_float32(norm(rows, 4, draw(80), True)),
         "layer norm, float32 weights": in_float32(layer_norm(draw(7, 80), draw(7, 80))),
         "group norm, unaligned": norm(unaligned(1, 3, 5, 72).movedim(-1, 1), 8, draw(72), True),
@@ -125,12 +119,9 @@ def list_cases(device, dtype, has_gradients):
         # In these cases, some gradients are zero or are sums that cancel.
         for name in ("attention, one key", "group norm, several tiles per part"):
             del cases[name]
-        return cases | {"group norm, many rows": norm(draw(1, 8, 70, 67), 2, None, True)}
-    x, weight = draw(3, 47, 192), draw(256, 192, std=0.1)
-    return cases | {
-        "linear with geglu": (ops.linear_geglu, (x, weight, draw(256))),
-        "linear with a sum": (ops.add_linear, (draw(3, 47, 256), x, weight, draw(256), 0.5)),
-    }
+        cases["group norm, many rows"] = norm(draw(1, 8, 70, 67), 2, None, True)
+        cases["attention, with a map"] = attend_with_map(70, 77)
+    return cases
 
 
 def measure_errors(device, dtype, has_gradients=False):
@@ -202,10 +193,6 @@ def run_unsupported_shapes(kernels):
     kernels.run("short_attention", *ones(3, 1, 1, 4, 24))
     kernels.run("short_attention", *ones(3, 1, 1, 129, 64))
     kernels.run("short_attention", ones(2, 1, 4, 64), *ones(2, 1, 1, 4, 64))
-    kernels.run("linear_geglu", ones(2, 48), ones(256, 48), weight)
-    kernels.run("linear_geglu", ones(2, 64), ones(256, 64).float(), weight)
-    kernels.run("add_linear", ones(2, 24), ones(2, 64), ones(24, 64), ones(24), 1.0)
-    kernels.run("add_linear", ones(1, 256), ones(2, 64), ones(256, 64), weight, 1.0)
     assert not kernels.has_failed
     return list(+kernels.counts)
 

@@ -44,7 +44,7 @@ def test_kernels_match_float64_in_the_interpreter(tmp_path, direction):
     assert all(error < 0.5 for error in found["cases"].values()), found["cases"]
     assert found["failure"] is None
     assert found["unet"]["kernels"] < 1.2 * found["unet"]["pytorch"]
-    assert len(found["counts"]) == 6
+    assert len(found["counts"]) == (5 if direction == "forward" else 6)
     assert not found["unsupported"]
 
 
@@ -60,7 +60,7 @@ def test_kernels_match_float64_in_the_interpreter(tmp_path, direction):
 )
 def test_kernels_compile_within_the_shared_memory(tmp_path, capability, dtype):
     variants = run_with_triton(tmp_path, "compile", capability, dtype)
-    assert len(variants) == 20
+    assert len(variants) == 18
     assert max(variants.values()) <= SHARED_MEMORY_KIB[capability] * 1024
 
 

@@ -17,7 +17,7 @@ _COLUMNS: Final = 64
 
 
 @triton.jit
-def normal_cdf(x):
+def _normal_cdf(x):
     """Approximate 0.5 * (1 + erf(x / sqrt(2))) within 1e-7 (Abramowitz and Stegun, eq. 7.1.26)."""
     t = tl.fdiv(1.0, 1 + 0.23164189 * tl.abs(x))
     series = 0.7107068705 + t * (-0.7265760135 + t * 0.5307027145)
@@ -54,7 +54,7 @@ def _geglu_backward(
     value = tl.load(x_ptr + index, mask, 0).to(tl.float32)
     gate = tl.load(x_ptr + index + channels, mask, 0).to(tl.float32)
     dy = tl.load(dy_ptr + row * channels + column, mask, 0).to(tl.float32)
-    cdf = normal_cdf(gate)
+    cdf = _normal_cdf(gate)
     density = 0.39894228 * tl.exp2(-0.72134752 * gate * gate)
     tl.store(dx_ptr + index, dy * gate * cdf, mask)
     tl.store(dx_ptr + index + channels, dy * value * (cdf + gate * density), mask)

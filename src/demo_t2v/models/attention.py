@@ -11,32 +11,16 @@ of the sample's queries as a single sequence.
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Literal
 
 import torch
 from einops import rearrange
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from demo_t2v.models.device_layers import Linear, apply_in_chunks
-from demo_t2v.models.kernel_dispatch import get_active_kernels
-from demo_t2v.models.ops import (
-    AddLayerNorm,
-    GroupNorm,
-    add_linear,
-    attention,
-    attention_with_map,
-    can_fuse,
-    geglu,
-    linear_geglu,
-)
-from demo_t2v.models.weight_copies import get_copy
+from demo_t2v.models.ops import AddLayerNorm, GroupNorm, attention, attention_with_map, geglu
 
 TransformerKind = Literal["content", "motion", "temporal"]
-
-_FRAMES_FIRST: Final = "b f h w", "b f (h w)"
-_POSITIONS_FIRST: Final = "b h w f", "(b h w) f"
-"""The orders of a temporal transformer's tokens, and how each groups them into sequences."""
 
 
 class Attention(nn.Module):
@@ -58,7 +42,7 @@ class Attention(nn.Module):
         self.to_out = nn.ModuleList([Linear(inner, channels)])  # matches the diffusers key
 
     def forward(self, x: Tensor, states: Tensor | None = None) -> Tensor:
-        """Attend from x (N, T, ..., C) to `states` (N, L, D), or along T if `states` is None."""
+        """Attend from x (N, T, C) to `states` (N, L, D), or to x itself if `states` is None."""
         query, keys, values = self._project_qkv(x, states)
         return self._merge_heads(attention(query, keys, values, self.backend))
 
@@ -77,21 +61,16 @@ class Attention(nn.Module):
 
     def _project_qkv(self, x: Tensor, states: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
         """Project the inputs to per-head queries, keys and values."""
-        layers = self.to_q, self.to_k, self.to_v
-        if states is None and all(map(can_fuse, layers)):
-            weight = get_copy(self, lambda: torch.cat([layer.weight for layer in layers]))
-            query, keys, values = F.linear(x, weight).chunk(3, dim=-1)
-        else:
-            states = x if states is None else states
-            keys, values, query = self.to_k(states), self.to_v(states), self.to_q(x)
-        return self._split_heads(query), self._split_heads(keys), self._split_heads(values)
+        states = x if states is None else states
+        keys = self._split_heads(self.to_k(states))
+        values = self._split_heads(self.to_v(states))
+        return self._split_heads(self.to_q(x)), keys, values
 
     def _split_heads(self, x: Tensor) -> Tensor:
-        """Reshape (N, T, ..., heads * D) to (N, ..., heads, T, D)."""
-        return x.view(*x.shape[:-1], self.heads, -1).movedim(1, -2)
+        return rearrange(x, "n t (h d) -> n h t d", h=self.heads)
 
     def _merge_heads(self, x: Tensor) -> Tensor:
-        return self.to_out[0](x.movedim(-2, 1).flatten(-2))  # type: ignore[no-any-return]
+        return self.to_out[0](rearrange(x, "n h t d -> n t (h d)"))  # type: ignore[no-any-return]
 
 
 class GEGLU(nn.Module):
@@ -103,8 +82,6 @@ class GEGLU(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """Project x from (..., C) to (..., inner)."""
-        if can_fuse(self.proj):
-            return linear_geglu(x, self.proj.weight, self.proj.bias)
         return geglu(self.proj(x))
 
 
@@ -118,12 +95,9 @@ class FeedForward(nn.Module):
         proj_out = Linear(inner, channels)
         self.net = nn.Sequential(gate, nn.Identity(), proj_out)  # matches the diffusers keys
 
-    def forward(self, x: Tensor, residual: Tensor) -> Tensor:
-        """Apply the layer to x (..., C), and add the result to `residual`."""
-        gate, _, proj_out = self.net
-        if can_fuse(proj_out):
-            return add_linear(residual, gate(x), proj_out.weight, proj_out.bias, 1.0)
-        return residual + apply_in_chunks(self.net, x)
+    def forward(self, x: Tensor) -> Tensor:
+        """Apply the layer to x (..., C)."""
+        return apply_in_chunks(self.net, x)
 
 
 class TransformerBlock(nn.Module):
@@ -153,16 +127,14 @@ class TransformerBlock(nn.Module):
     ) -> tuple[Tensor, Tensor | None]:
         """Apply the block to x (N, T, C), whose N sequences are grouped by sample.
 
-        x can also have shape (B, T, S, C), with a sequence along T at each of S positions.
-
         `encoder_hidden_states` has shape (B, L, D), where B divides N, and `token_index` has shape
         (B,). For per-frame conditioning, the shapes are (B, T, L, D) and (B, T). If `copies`
         conditions share the input, x holds only N / `copies` sequences, which are repeated after
         the self-attention.
 
         Returns:
-            The output and the attention map of the selected token, which has the shape of x without
-            its channels. The map is None if `token_index` is None.
+            The output (N, T, C) and the attention map (B, N/B*T) of the selected token. The map is
+            None if `token_index` is None.
         """
         x, h = self.norm1(x)
         h = self.attn1(h)
@@ -173,26 +145,32 @@ class TransformerBlock(nn.Module):
         else:
             h, token_map = self._cross_attention(h, encoder_hidden_states, token_index)
         x, h = self.norm3(x, h)
-        return self.ff(h, x), token_map
+        return x + self.ff(h), token_map
 
     def _cross_attention(
         self, x: Tensor, states: Tensor, token_index: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
         """Run cross-attention with one query sequence per sample, or per frame."""
-        if states.ndim == 4 and x.ndim == 3:  # each frame's positions must be adjacent
-            frames = rearrange(x, "(b s) f c -> b f s c", b=len(states))
-            attended, token_map = self._cross_attention(frames, states, token_index)
-            if token_map is not None:
-                token_map = rearrange(token_map, "b f s -> (b s) f")
-            return rearrange(attended, "b f s c -> (b s) f c"), token_map
-        states = states.flatten(0, -3)
-        query = x.reshape(len(states), -1, x.shape[-1])
+        batch = len(states)
+        frames = x.shape[1]
+        per_frame = states.ndim == 4
+        if per_frame:
+            query = rearrange(x, "(b s) f c -> (b f) s c", b=batch)
+            states = states.flatten(0, 1)
+        else:
+            query = x.reshape(batch, -1, x.shape[-1])  # (B, N/B*T, C)
+        token_map = None
         if token_index is None:
-            return self.attn2(query, states).reshape(x.shape), None
-        attended, token_map = self.attn2.forward_with_attention_map(
-            query, states, token_index.flatten()
-        )
-        return attended.reshape(x.shape), token_map.reshape(x.shape[:-1])
+            attended = self.attn2(query, states)
+        else:
+            attended, token_map = self.attn2.forward_with_attention_map(
+                query, states, token_index.flatten()
+            )
+        if not per_frame:
+            return attended.reshape(x.shape), token_map
+        if token_map is not None:
+            token_map = rearrange(token_map, "(b f) s -> b (s f)", f=frames)
+        return rearrange(attended, "(b f) s c -> (b s) f c", f=frames), token_map
 
 
 def repeat_batch(x: Tensor, copies: int) -> Tensor:
@@ -257,29 +235,23 @@ class Transformer(nn.Module):
         """
         height, width = x.shape[2:]
         if self.kind == "content":
-            order, sequences = "b f h w", "(b f) (h w)"
             h = rearrange(self.norm(x), "n c h w -> n (h w) c")
-        else:
-            # PyTorch needs each position's frames to be adjacent, but the kernels do not.
-            order, sequences = _FRAMES_FIRST if get_active_kernels() else _POSITIONS_FIRST
-            h = self.norm(frames_to_clips(x, num_frames))  # as in the base model, across frames
-            h = rearrange(h, f"b c f (h w) -> {sequences} c", h=height)
+        else:  # as in the base model, group norm statistics span all frames
+            h = self.norm(frames_to_clips(x, num_frames))
+            h = rearrange(h, "b c f s -> (b s) f c")
         h, token_map = self.transformer_blocks[0](
             self.proj_in(h), encoder_hidden_states, token_index, copies
         )
-        sizes = {"f": num_frames, "h": height, "w": width}
-        if token_map is not None:
-            token_map = rearrange(token_map, f"{sequences} -> b h w f", **sizes)
+        h = self.proj_out(h)
         # These reshapes are views, so the sum reads h without a copy and keeps x's memory format.
-        h = rearrange(h, f"{sequences} c -> {order} c", **sizes)
-        x = rearrange(repeat_batch(x, copies), f"(b f) c h w -> {order} c", **sizes)
-        return rearrange(self._add_output(x, h, strength), f"{order} c -> (b f) c h w"), token_map
-
-    def _add_output(self, x: Tensor, h: Tensor, strength: float | Tensor) -> Tensor:
-        """Project h (B, ..., C'), and add it to x (B, ..., C), scaled by `strength`."""
+        if self.kind == "content":
+            h = rearrange(h, "(b f) (h w) c -> b f c h w", f=num_frames, h=height)
+        else:
+            h = rearrange(h, "(b h w) f c -> b f c h w", h=height, w=width)
+        if token_map is not None:
+            token_map = rearrange(token_map, "b (h w f) -> b h w f", h=height, w=width)
+        clips = rearrange(repeat_batch(x, copies), "(b f) c h w -> b f c h w", f=num_frames)
         if isinstance(strength, Tensor):
-            h = self.proj_out(h)
-            return x + h * strength.to(h.dtype).view(-1, 1, 1, 1, 1)
-        if can_fuse(self.proj_out):
-            return add_linear(x, h, self.proj_out.weight, self.proj_out.bias, strength)
-        return torch.add(x, self.proj_out(h), alpha=strength)
+            h = h * strength.to(h.dtype).view(-1, 1, 1, 1, 1)
+            strength = 1.0
+        return torch.add(clips, h, alpha=strength).flatten(0, 1), token_map

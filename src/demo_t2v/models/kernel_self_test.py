@@ -82,22 +82,18 @@ def make_examples(device: torch.device, dtype: torch.dtype, has_gradients: bool)
 
     frames, tokens, text = draw(2, 320, 7, 11), draw(2, 9, 320), (2, 2, 77, 64)
     cross_attention = draw(2, 2, 70, 64), draw(*text), draw(*text)
+    token_index = torch.tensor([3, 76], device=device)
     examples: list[Example] = [
         (ops.group_norm, (frames, 32, draw(320), draw(320), 1e-5, draw(2, 320), True)),
         (ops.add_layer_norm, (tokens, draw(2, 9, 320), draw(320), draw(320), 1e-5)),
         (ops.geglu, (tokens,)),
         (ops.add_with_bias, (frames, draw(2, 320, 7, 11), draw(320))),
         (ops.short_attention, cross_attention),
-        (ops.short_attention, tuple(draw(3, 2, 3, 2, 16, 64))),
+        (ops.short_attention, tuple(draw(3, 2, 2, 16, 64))),
     ]
     if has_gradients:
-        token_index = torch.tensor([3, 76], device=device)
-        return [*examples, (ops.attention_with_map, (*cross_attention, token_index, torch.float32))]
-    return [
-        *examples,
-        (ops.linear_geglu, (tokens, draw(256, 320) / 16, draw(256))),
-        (ops.add_linear, (draw(2, 9, 256), tokens, draw(256, 320) / 16, draw(256), 0.5)),
-    ]
+        examples.append((ops.attention_with_map, (*cross_attention, token_index, torch.float32)))
+    return examples
 
 
 def _is_float(argument: object) -> bool:

@@ -7,7 +7,7 @@ Each function is the plain PyTorch form, which is the reference. While the kerne
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final, TypeGuard
+from typing import Any, Final
 
 import torch
 from diffusers.models.attention_dispatch import _AttentionBackendRegistry
@@ -16,7 +16,6 @@ from torch.nn import functional as F
 
 from demo_t2v.models.device_layers import (
     FrameConv,
-    Linear,
     SpatialConv,
     scaled_dot_product_attention,
 )
@@ -71,53 +70,19 @@ def add_with_bias(x: Tensor, update: Tensor, bias: Tensor | None, /) -> Tensor:
 
 
 @has_kernel
-def linear_geglu(x: Tensor, weight: Tensor, bias: Tensor, /) -> Tensor:
-    """Apply a linear layer and `geglu` to x (..., C). See `can_fuse`."""
-    return geglu(F.linear(x, weight, bias))
-
-
-@has_kernel
-def add_linear(
-    residual: Tensor, x: Tensor, weight: Tensor, bias: Tensor, scale: float, /
-) -> Tensor:
-    """Add `scale` times a linear layer's output for x (..., C) to `residual`. See `can_fuse`."""
-    return torch.add(residual, F.linear(x, weight, bias), alpha=scale)
-
-
-def can_fuse(layer: nn.Module) -> TypeGuard[Linear]:
-    """Return True if an operation may read a linear layer's weights instead of calling the layer.
-
-    That needs active kernels without gradients, and a layer with no LoRA, hook or special weights.
-    """
-    kernels = get_active_kernels()
-    if kernels is None or kernels.has_gradients or type(layer) is not Linear or has_hooks(layer):
-        return False
-    return layer.weight.dtype == kernels.dtype and kernels.can_read(layer.weight)
-
-
-@has_kernel
 def short_attention(query: Tensor, keys: Tensor, values: Tensor, /) -> Tensor:
     """Compute `attention` with the default backend. The kernel supports up to 128 keys."""
-    return _attend_with_backend(query, keys, values, None)
+    return scaled_dot_product_attention(query, keys, values)
 
 
 def attention(query: Tensor, keys: Tensor, values: Tensor, backend: str | None) -> Tensor:
-    """Attend from queries (N, ..., heads, T, D) to keys and values (N, ..., heads, L, D).
+    """Attend from queries (N, heads, T, D) to keys and values (N, heads, L, D).
 
     A backend that the user chose, in diffusers or in PyTorch, takes precedence over the kernel.
     """
     if backend is None and get_active_kernels() and not is_attention_backend_chosen():
         return short_attention(query, keys, values)
-    return _attend_with_backend(query, keys, values, backend)
-
-
-def _attend_with_backend(
-    query: Tensor, keys: Tensor, values: Tensor, backend: str | None
-) -> Tensor:
-    if query.ndim == 4:
-        return scaled_dot_product_attention(query, keys, values, backend)
-    sequences = query.flatten(0, -4), keys.flatten(0, -4), values.flatten(0, -4)
-    return scaled_dot_product_attention(*sequences, backend).view(query.shape)
+    return scaled_dot_product_attention(query, keys, values, backend)
 
 
 @has_kernel
