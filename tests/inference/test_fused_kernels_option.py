@@ -14,8 +14,8 @@ from helpers import in_process
 @pytest.mark.parametrize(
     ("words", "kernels", "graphs"),
     [
-        ("", None, True),
-        ("--no-fused-kernels --no-cuda-graphs", False, False),
+        ("", None, False),
+        ("--no-fused-kernels --cuda-graphs", False, True),
         ("--config off.yaml", False, False),
         ("--config off.yaml --fused-kernels --cuda-graphs", True, True),
     ],
@@ -51,7 +51,7 @@ def test_loaded_model_is_reused_with_another_setting(flat_folder):
 
 def test_graphs_run_only_if_their_pool_and_copies_fit_next_to_the_plan(flat_folder, monkeypatch):
     model = resolve(str(flat_folder))
-    runner = plan_and_load(model, InferenceConfig())
+    runner = plan_and_load(model, InferenceConfig(cuda_graphs=True))
     placement, config = runner.placement, runner.config
     placement.device = "cuda:0"
     request, plan = memory.build_batch_spec(model, config, 1), memory.MemoryPlan(16)

@@ -256,9 +256,11 @@ def test_cpu_mode_fills_the_tables(tmp_path: Path) -> None:
     assert [row[5].startswith("*") for row in generation] == [False] * 7 + [True] * 5
     assert [row[6].endswith("(3)") for row in generation] == [True] * 7 + [False] * 5
     assert len(sides) - len(generation) == 5  # from process start to file
-    training = {row[0]: row[1:5] for row in table if row[0].endswith(("ours", "diffusers"))}
+    training = {
+        row[0]: row[1:5] for row in table if row[0].startswith("Base model LoRA") and len(row) > 5
+    }
     for size in (8, 24, 80):  # the same batch and trained parameters
-        ours = training[f"Base model LoRA for {size} GB, ours"]
+        ours = training[f"Base model LoRA for {size} GB, ours with fused_kernels"]
         assert ours == training[f"Base model LoRA for {size} GB, diffusers"]
         assert ours[-1] == "1 of 1"
     comparisons = [row for row in table if len(row) == 3][2:]

@@ -73,8 +73,8 @@ def _time_with_and_without(
     session: Session, name: str, pipeline: DemoPipeline, steps: int, **options: Any
 ) -> None:
     """Alternate whole short calls, in which a graph's capture weighs more than in a full call."""
-    modes = {mode: wrap_ours(pipeline, mode, **options) for mode in ("cli", "plain")}
-    warm_up(modes["cli"], 1, steps)
+    modes = {mode: wrap_ours(pipeline, mode, **options) for mode in ("graphs", "plain")}
+    warm_up(modes["graphs"], 1, steps)
     warm_up(modes["plain"], 1)
     with session.turn():
         for _ in range(ROUNDS):

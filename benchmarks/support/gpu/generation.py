@@ -27,8 +27,8 @@ from support.gpu.models import build_diffusers_pipeline, build_pipeline
 from support.gpu.session import Session
 from support.gpu.settings import GUIDANCE_SCALE, PROMPT, Settings
 
-Mode = Literal["cli", "python", "plain"]
-"""The CLI's defaults, Python's defaults without CUDA graphs, or neither kernels nor graphs."""
+Mode = Literal["graphs", "default", "plain"]
+"""The defaults with CUDA graphs, the defaults alone, or neither kernels nor graphs."""
 
 _COMPILE_PROCESSES: Final = 5
 """Compile workers per side. Two sides compile during other sides' turns, and must leave cores."""
@@ -45,7 +45,7 @@ def set_mode(pipeline: DemoPipeline, mode: Mode) -> None:
         pipeline.disable_fused_kernels()
     else:
         pipeline.unet.fused_kernels = pipeline.vae.fused_kernels = None  # automatic
-    if mode == "cli":
+    if mode == "graphs":
         pipeline.enable_cuda_graphs()
     else:
         pipeline.disable_cuda_graphs()
@@ -93,17 +93,17 @@ def time_ours(session: Session, motion: bool) -> None:
     pipeline = build_pipeline(settings, motion)
     model = "demo" if motion else "base"
     options = get_call_options(settings)
-    cli = Variant(model, wrap_ours(pipeline, "cli", **options), has_graphs=True)
-    python = Variant(f"{model}-python", wrap_ours(pipeline, "python", **options))
+    graphs = Variant(f"{model}-graphs", wrap_ours(pipeline, "graphs", **options), has_graphs=True)
+    default = Variant(model, wrap_ours(pipeline, "default", **options))
     plain = Variant(f"{model}-plain", wrap_ours(pipeline, "plain", **options))
-    warm_up(cli.generate, 1, settings.workload.short_steps)
-    warm_up(python.generate, 1)
+    warm_up(graphs.generate, 1, settings.workload.short_steps)
+    warm_up(default.generate, 1)
     warm_up(plain.generate, 1)
-    time_large_batch(session, model, [cli, plain])  # too large for a graph, so `python` is `cli`
-    time_rounds(session, model, [python, plain, cli])
+    time_large_batch(session, model, [default, plain])  # too large for a graph
+    time_rounds(session, model, [default, plain, graphs])
     check_kernels(settings)
     if not (COUNTS["replays"] or settings.is_small):
-        raise RuntimeError("The last call with the CLI's defaults replayed no CUDA graph.")
+        raise RuntimeError("The last call with --cuda-graphs replayed no graph.")
 
 
 def time_diffusers(session: Session) -> None:

@@ -15,11 +15,11 @@ Cells = Sequence[str]
 
 _LABELS: Final = {
     "demo": "DEMO, ours",
-    "demo-python": "DEMO, ours without graphs",
+    "demo-graphs": "DEMO, ours with --cuda-graphs",
     "demo-plain": "DEMO, ours without kernels and graphs",
     "official": "DEMO, official code",
     "base": "Base model, ours",
-    "base-python": "Base model, ours without graphs",
+    "base-graphs": "Base model, ours with --cuda-graphs",
     "base-plain": "Base model, ours without kernels and graphs",
     "diffusers": "Base model, diffusers",
     "diffusers-compiled": "Base model, diffusers compiled",
@@ -30,20 +30,22 @@ _CALL_RATIOS: Final = (
     ("base", "diffusers", "0.5", "0.5"),
     ("demo", "demo-plain", "1", "1"),
     ("base", "base-plain", "1", "1"),
-    ("demo", "demo-python", "1", "1"),
-    ("base", "base-python", "1", "1"),
+    ("demo-graphs", "demo", "1", "1"),
+    ("base-graphs", "base", "1", "1"),
+    ("demo-graphs", "official", "0.20", "0.33"),
+    ("base-graphs", "diffusers-compiled", "0.75", "0.70"),
 )
 """Our side, the side that it is compared with, and the targets for one video and for a batch."""
 _TRAINING_LABELS: Final = {
-    "recipe": "Official recipe, ours",
-    "recipe-unfused": "Official recipe, ours without kernels",
+    "recipe": "Official recipe, ours with fused_kernels",
+    "recipe-unfused": "Official recipe, ours",
     "recipe-official": "Official recipe, official code",
     **{
         f"lora-{size}gb{suffix}": f"Base model LoRA for {size} GB, {label}"
         for size in (8, 24, 80)
         for suffix, label in (
-            ("", "ours"),
-            ("-unfused", "ours without kernels"),
+            ("", "ours with fused_kernels"),
+            ("-unfused", "ours"),
             ("-diffusers", "diffusers"),
         )
     },
@@ -66,7 +68,7 @@ _TRAINING_NOTE: Final = (
     "RAM is the peak resident memory of the main process, including mapped model files."
 )
 _GENERATION_NOTE: Final = (
-    "Ours means the CLI's defaults. Python's defaults use no CUDA graphs. A step is the median "
+    "Ours means the defaults, which use no CUDA graphs. A step is the median "
     "guided step of a call. A call includes text encoding, any graph capture of ours, decoding and "
     "the copy to the host; * marks a call that is projected from fewer steps. At batch size 1, the "
     "sides alternate, and the table gives the median and the range. Kernels and replays count our "
@@ -189,7 +191,10 @@ def _format_untuned(rows: Sequence[Row]) -> str:
     lines = [
         [f"{name}, {label}", *_list_call_cells(calls)]
         for name in _list_values(_find(rows, "untuned"), "name")
-        for mode, label in (("cli", "ours"), ("plain", "without kernels and graphs"))
+        for mode, label in (
+            ("graphs", "ours with --cuda-graphs"),
+            ("plain", "without kernels and graphs"),
+        )
         if (calls := _find(rows, "untuned", name=name, mode=mode))
     ]
     return _format_table(["One video", *_CALL_HEADER], lines)
@@ -236,7 +241,7 @@ def _list_comparisons(rows: Sequence[Row]) -> Iterator[Cells]:
                 label = f"Call at batch size {size}: {name} / {other}"
                 yield label, f"{ratio:.2f}", single if size == 1 else batched
     for name in _list_values(_find(rows, "untuned", mode="plain"), "name"):
-        ours, plain = (_find(rows, "untuned", name=name, mode=mode) for mode in ("cli", "plain"))
+        ours, plain = (_find(rows, "untuned", name=name, mode=mode) for mode in ("graphs", "plain"))
         yield f"{name}: ours / plain", f"{_compute_median(ours) / _compute_median(plain):.2f}", "1"
     for name, cache, target in (("demo-empty-cache", "empty", "+15 s"), ("demo", "filled", "+2 s")):
         for ours in _find(rows, "first video", name=name):

@@ -57,6 +57,8 @@ def find_kernels(
     if has_gradients and not getattr(model, "trains_with_kernels", False):
         return None
     if torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type):
+        if choice is None:  # the variants for float32 weights are untested on a GPU
+            return None
         dtype = torch.get_autocast_dtype(device.type)
     if not is_supported(device, dtype) or is_compiled(model):
         return None

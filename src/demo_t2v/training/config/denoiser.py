@@ -147,9 +147,9 @@ class DenoiserTrainConfig(TrainConfig):
     resampled.
 
     Each of several datasets gets a subfolder."""
-    fused_kernels: bool | None = None
-    """Use Triton kernels on NVIDIA GPUs, except in a UNet that FSDP or ZeRO-3 shards. If unset,
-    automatic."""
+    fused_kernels: bool = False
+    """Use Triton kernels on NVIDIA GPUs, except in a UNet that FSDP or ZeRO-3 shards. Their
+    backward passes are untested on a GPU."""
     encode_in_step: bool = False
     """Run the VAE on each micro-batch instead of in the data loader. Not with `latents`."""
     sample_latents: bool = False
