@@ -1,6 +1,6 @@
 """The VRAM figures of the manual in GiB, which the GPU tests measure.
 
-Each includes 0.78 GiB for the driver.
+Each includes 0.75 GiB for the driver.
 """
 
 GENERATION = {"none": 7.5, "model": 4.4, "sequential": 1.2}

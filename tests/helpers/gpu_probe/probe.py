@@ -16,7 +16,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 GIB = 1 << 30
-CONTEXT_GIB = 0.78
+CONTEXT_GIB = 0.75
 """The VRAM that the manual allows for the driver and the CUDA context."""
 _counts = {"kernels": 0, "backward_kernels": 0, "replays": 0}
 """The fused kernels that ran without and with gradients, and the replays of CUDA graphs."""
