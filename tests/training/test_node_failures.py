@@ -18,7 +18,7 @@ slow = pytest.mark.slow
 WAITING = "Waiting for the other nodes."
 STOPPED = "Another process stopped"
 FAILED = "others have joined"
-TRAIN = ("train", "--config", "run.yaml", "num_steps=4", "batch_size=2", "tensorboard=null")
+TRAIN = ("train", "num_steps=4", "batch_size=2", "tensorboard=null")
 
 
 @pytest.fixture
@@ -29,7 +29,8 @@ def start(tmp_path):
     shared |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
 
     def start_rank(rank, fault="", *words, **variables):
-        command = ("-m", "helpers.faulty_rank", fault, *TRAIN, *words)
+        config = () if "--config=typo" in words else ("--config", "run.yaml")
+        command = ("-m", "helpers.faulty_rank", fault, *TRAIN, *config, *words)
         job = start_job(tmp_path, *command, RANK=str(rank), **shared | variables)
         return stack.enter_context(job)
 
