@@ -115,7 +115,7 @@ def time_compiled(session: Session, is_large: bool) -> None:
     """Time diffusers with channels-last weights, `torch.compile` and CUDA graphs.
 
     Each batch size has its own process, so that both compile at the same time. Compiling takes
-    minutes on the CPU, and goes on during other sides' turns. The first run of the compiled code
+    minutes on the CPU, and continues during other sides' turns. The first run of the compiled code
     times its kernels to choose their launch parameters, so it gets a turn.
     """
     session.enter_background()
