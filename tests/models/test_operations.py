@@ -19,6 +19,7 @@ from demo_t2v.loaders.lora.demo import add_lora
 from demo_t2v.models import device_layers
 from demo_t2v.models.attention import Attention, FeedForward
 from demo_t2v.models.device_layers import FEED_FORWARD_CHUNK_SIZE, Linear
+from demo_t2v.models.resnet import ResnetBlock
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.resolve import load_pipeline
@@ -301,13 +302,21 @@ def test_bf16_attention_gradients_match_fp32() -> None:
         torch.testing.assert_close(gradients[1][name], gradient, rtol=5e-2, atol=5e-2, msg=name)
 
 
-def test_resnet_block_of_diffusers_allows_the_class_swap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The swap would drop the behavior of a subclass, and be useless if `forward` were bypassed."""
-    resnet = ResnetBlock2D(in_channels=4, temb_channels=None, groups=2)
-    assert type(resnet.conv1) is type(resnet.conv2) is nn.Conv2d
-    x = torch.randn(1, 4, 2, 2)
-    expected = resnet(x, None)
-    device_layers.use_spatial_convs(resnet)
+@pytest.mark.parametrize("out_channels", [4, 8])
+def test_resnet_block_matches_diffusers_for_a_seed(out_channels, monkeypatch) -> None:
+    torch.manual_seed(0)
+    reference = ResnetBlock2D(
+        in_channels=4,
+        out_channels=out_channels,
+        temb_channels=6,
+        groups=2,
+        eps=1e-5,
+        skip_time_act=True,
+    )
+    torch.manual_seed(0)
+    resnet = ResnetBlock(4, out_channels, 6, groups=2, dropout=0.0)
+    assert list(resnet.state_dict()) == list(reference.state_dict())
+    torch.testing.assert_close(resnet.state_dict(), reference.state_dict(), rtol=0, atol=0)
     called = []
 
     def prefer_matmul(layer: nn.Module, _: Tensor) -> bool:
@@ -315,5 +324,6 @@ def test_resnet_block_of_diffusers_allows_the_class_swap(monkeypatch: pytest.Mon
         return True
 
     monkeypatch.setattr(device_layers.SpatialConv, "_prefers_matmul", prefer_matmul)
-    torch.testing.assert_close(resnet(x, None), expected)
+    x, temb = torch.randn(1, 4, 2, 2), torch.randn(1, 6)
+    torch.testing.assert_close(resnet(x, temb), reference(x, temb))
     assert called == [resnet.conv1, resnet.conv2]

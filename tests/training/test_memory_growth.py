@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from diffusers.models.resnet import ResnetBlock2D
 from PIL import Image
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from demo_t2v.models.resnet import ResnetBlock
 from demo_t2v.training.data import features
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.trainer import train
@@ -62,7 +62,7 @@ def test_no_activation_outlives_its_step(world, tmp_path, name, event, checkpoin
         survivors.append(sum(not storage.expired() for storage in activations))
 
     for layer in task.unet.modules():
-        if isinstance(layer, ResnetBlock2D):
+        if isinstance(layer, ResnetBlock):
             layer.register_forward_pre_hook(track)
     if event == "non_finite":
         task.unet.conv_out.register_forward_hook(

@@ -11,15 +11,14 @@ from typing import Protocol
 
 import torch
 from diffusers.models.downsampling import Downsample2D
-from diffusers.models.resnet import ResnetBlock2D
 from einops import rearrange
 from torch import Tensor, nn
 
 from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips, repeat_batch
-from demo_t2v.models.device_layers import FrameConv, use_spatial_convs
+from demo_t2v.models.device_layers import FrameConv
 from demo_t2v.models.kernel_dispatch import Kernels, activate_kernels
 from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve_before_bias
-from demo_t2v.models.resnet import use_fused_layers
+from demo_t2v.models.resnet import ResnetBlock
 from demo_t2v.models.upsampling import Upsample
 
 
@@ -92,20 +91,9 @@ class Block(nn.Module):
         self.gradient_checkpointing = False
         outs = [out for _, out in channels]
         self.resnets = nn.ModuleList(
-            ResnetBlock2D(
-                in_channels=width,
-                out_channels=out,
-                temb_channels=sizes.temb_channels,
-                groups=sizes.groups,
-                dropout=sizes.dropout,
-                eps=1e-5,
-                skip_time_act=True,  # SiLU is already applied to `ForwardContext.temb`
-            )
+            ResnetBlock(width, out, sizes.temb_channels, sizes.groups, sizes.dropout)
             for width, out in channels
         )
-        for resnet in self.resnets:
-            use_spatial_convs(resnet)
-            use_fused_layers(resnet)
         self.temporal = sizes.temporal
         self.motion = sizes.motion
         if sizes.temporal:

@@ -5,12 +5,28 @@ from __future__ import annotations
 from diffusers.models.resnet import ResnetBlock2D
 from torch import Tensor, nn
 
+from demo_t2v.models.device_layers import SpatialConv
 from demo_t2v.models.kernel_dispatch import get_active_kernels
 from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve, convolve_before_bias
 
 
-class ResnetBlock(ResnetBlock2D):  # type: ignore[misc]
-    """diffusers' block with the same weights and results, for the options that DEMO uses."""
+class ResnetBlock(nn.Module):
+    """diffusers' `ResnetBlock2D` for the options that DEMO uses, with the same keys and results."""
+
+    def __init__(
+        self, in_channels: int, out_channels: int, temb_channels: int, groups: int, dropout: float
+    ) -> None:
+        # The layers are created in diffusers' order, so that a seed gives the same weights.
+        super().__init__()
+        self.norm1 = GroupNorm(groups, in_channels)
+        self.conv1 = SpatialConv(in_channels, out_channels, 3, padding=1)
+        self.time_emb_proj: nn.Linear | None = nn.Linear(temb_channels, out_channels)
+        self.norm2 = GroupNorm(groups, out_channels)
+        self.dropout = nn.Dropout(dropout)
+        self.conv2 = SpatialConv(out_channels, out_channels, 3, padding=1)
+        self.conv_shortcut = (
+            nn.Conv2d(in_channels, out_channels, 1) if in_channels != out_channels else None
+        )
 
     def forward(self, x: Tensor, temb: Tensor | None) -> Tensor:
         """Apply the block to x (N, C, H, W). `temb` (N, T) is the embedding after SiLU."""
@@ -27,8 +43,12 @@ class ResnetBlock(ResnetBlock2D):  # type: ignore[misc]
         return add_with_bias(x, h, bias)
 
 
+class VaeResnetBlock(ResnetBlock, ResnetBlock2D):  # type: ignore[misc]
+    """A block that diffusers built for a VAE, with the forward pass of `ResnetBlock`."""
+
+
 def use_fused_layers(model: nn.Module) -> None:
-    """Switch a diffusers model to `GroupNorm` and `ResnetBlock`, keeping its weights.
+    """Switch a loaded VAE to `GroupNorm` and `ResnetBlock`, keeping its weights.
 
     A layer stays unchanged if a hook, such as for offloading, has wrapped its `forward` method. The
     hook would keep calling the method of the former class.
@@ -39,7 +59,7 @@ def use_fused_layers(model: nn.Module) -> None:
             module.__class__ = GroupNorm
     for module in modules:
         if type(module) is ResnetBlock2D and _has_plain_options(module):
-            module.__class__ = ResnetBlock
+            module.__class__ = VaeResnetBlock
 
 
 def _has_plain_options(block: ResnetBlock2D) -> bool:

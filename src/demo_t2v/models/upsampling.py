@@ -58,8 +58,9 @@ class Upsample(Upsample2D):  # type: ignore[misc]
     """2x nearest-neighbor upsampling followed by a 3x3 convolution."""
 
     def __init__(self, channels: int) -> None:
-        super().__init__(channels, use_conv=True)
-        self.conv.__class__ = SubpixelConv
+        super().__init__(channels)
+        self.use_conv = True
+        self.conv = SubpixelConv(channels, channels, 3, padding=1)
 
     def forward(self, x: Tensor, output_size: int | None = None) -> Tensor:
         """Upsample x from (N, C, H, W) to (N, C, 2H, 2W).
@@ -78,7 +79,7 @@ class Upsample(Upsample2D):  # type: ignore[misc]
 
 
 def use_subpixel_convs(model: nn.Module) -> None:
-    """Switch the upsamplers of a diffusers model to `Upsample`, keeping their weights.
+    """Switch the upsamplers of a loaded VAE to `Upsample`, keeping their weights.
 
     A layer stays unchanged if a hook, such as for offloading, has wrapped its `forward` method. The
     hook would keep calling the method of the former class.
