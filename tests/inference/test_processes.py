@@ -270,6 +270,7 @@ def test_unshared_output_folder_is_rejected(workdir: Path) -> None:
 
 @pytest.mark.slow
 @needs_deepspeed
+@pytest.mark.extended
 def test_zero3_generates_batches_of_different_sizes(workdir: Path) -> None:
     """At this size, the feed-forward layers split the two batches into different chunk counts."""
     (workdir / "three.txt").write_text("a car\na fish\na pear\n", "utf-8")
@@ -367,7 +368,10 @@ def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], sta
     [
         pytest.param(TORCHRUN, (), id="torchrun", marks=needs_launcher),
         pytest.param(
-            COMMAND, ("--engine", "ray", "workers=2"), id="ray", marks=needs_package("ray")
+            COMMAND,
+            ("--engine", "ray", "workers=2"),
+            id="ray",
+            marks=[needs_package("ray"), pytest.mark.extended],
         ),
     ],
 )

@@ -175,6 +175,7 @@ def test_replaced_videos_return_if_the_model_cannot_be_loaded(workdir):
     assert read_files() == before
 
 
+@pytest.mark.extended
 def test_development_mode_shows_the_actors_traceback(workdir):
     write_wan_lora(workdir)
     command = (sys.executable, "-X", "dev", "-m", "demo_t2v")
@@ -198,7 +199,10 @@ def test_failing_prompt_fails_alone(workdir):
 
 
 @needs_proc
-@pytest.mark.parametrize(("signum", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+@pytest.mark.parametrize(
+    ("signum", "code"),
+    [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.extended)],
+)
 def test_batch_is_recorded_at_once_and_a_signal_leaves_no_process(workdir, signum, code):
     with start_on_ray(workdir, fault="hang_in_second_batch") as process:
         wait_until(lambda: read_records(workdir / "ray"), process, workdir)
@@ -212,6 +216,7 @@ def test_batch_is_recorded_at_once_and_a_signal_leaves_no_process(workdir, signu
 
 
 @needs_proc
+@pytest.mark.extended
 def test_run_resumes_after_sigterm_to_all_its_processes(workdir):
     """Slurm signals every process. Ray's native code may then end the driver with code 1."""
     with start_on_ray(workdir, "--format", "png", fault="hang_in_second_batch") as process:
@@ -241,7 +246,7 @@ def test_deadly_batch_ends_the_run(workdir):
     assert len(read_records(workdir / "ray")) == 1
 
 
-@pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.extended), 2])
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.extended)])
 def test_deadly_load_ends_the_run(workdir, workers):
     done = run_on_ray(workdir, "--workers", str(workers), fault="die_while_loading")
     assert done.returncode == 1
@@ -249,6 +254,7 @@ def test_deadly_load_ends_the_run(workdir, workers):
     assert count_deaths(workdir) >= 4 * workers
 
 
+@pytest.mark.extended
 def test_run_ends_if_only_a_broken_node_has_batches_left(workdir):
     write_prompts(workdir, 8)
     done = run_on_ray(workdir, "--workers", "2", fault="break_one_node_in_a_batch")
@@ -257,6 +263,7 @@ def test_run_ends_if_only_a_broken_node_has_batches_left(workdir):
     assert 0 < len(read_records(workdir / "ray")) < 8
 
 
+@pytest.mark.extended
 def test_an_actor_that_failed_to_load_does_not_keep_the_run_alive(workdir):
     write_prompts(workdir, 2)
     done = run_on_ray(workdir, "--workers", "2", fault="fail_to_load_next_to_a_broken_node")
@@ -264,6 +271,7 @@ def test_an_actor_that_failed_to_load_does_not_keep_the_run_alive(workdir):
     assert "keep dying while loading the model" in list_messages(done)[-1]
 
 
+@pytest.mark.extended
 def test_run_survives_a_death_after_every_batch(workdir):
     write_prompts(workdir, MANY_DEATHS + 1)
     done = run_on_ray(workdir, fault="die_after_every_batch")
@@ -272,6 +280,7 @@ def test_run_survives_a_death_after_every_batch(workdir):
     assert len(read_records(workdir / "ray")) == MANY_DEATHS + 1
 
 
+@pytest.mark.extended
 def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
     write_prompts(workdir, 8)
     done = run_on_ray(workdir, "--workers", "2", fault="die_while_loading_next_to_a_long_batch")
@@ -308,6 +317,7 @@ def test_private_cluster_listens_on_loopback_without_an_api_server(workdir):
     assert not Path(ENVIRONMENT["HOME"], ".ray").exists()
 
 
+@pytest.mark.extended
 def test_one_process_can_start_two_private_clusters(workdir):
     code = (
         "from demo_t2v.inference.backends.ray_cluster import open_cluster\n"
@@ -357,6 +367,7 @@ def test_cuda_waits_for_a_gpu_node(workdir, nodes):
     assert len(read_records(workdir / "ray")) == 3
 
 
+@pytest.mark.extended
 def test_run_says_that_it_waits_for_a_busy_cluster(workdir, nodes, tmp_path_factory):
     other = shutil.copytree(workdir, tmp_path_factory.mktemp("other"), dirs_exist_ok=True)
     nodes.add("busy")
@@ -370,6 +381,7 @@ def test_run_says_that_it_waits_for_a_busy_cluster(workdir, nodes, tmp_path_fact
     assert len(read_records(other / "ray")) == 3
 
 
+@pytest.mark.extended
 def test_run_ends_if_a_node_is_lost_and_the_other_is_broken(workdir, nodes):
     nodes.add("spot")
     nodes.add("broken")
@@ -383,7 +395,10 @@ def test_run_ends_if_a_node_is_lost_and_the_other_is_broken(workdir, nodes):
 
 @pytest.mark.parametrize(
     ("address", "code", "problem"),
-    [("127.0.0.1:{port}", 1, "Cannot connect"), ("127.0.0.1", 2, "is invalid")],
+    [
+        pytest.param("127.0.0.1:{port}", 1, "Cannot connect", marks=pytest.mark.extended),
+        ("127.0.0.1", 2, "is invalid"),
+    ],
 )
 def test_unusable_address_ends_the_run(workdir, address, code, problem):
     with socket.socket() as closed:

@@ -192,7 +192,9 @@ def test_an_empty_prompt_is_an_error(workdir: Path) -> None:
 
 @needs_launcher
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["torchrun", pytest.param("ray", marks=needs_package("ray"))])
+@pytest.mark.parametrize(
+    "backend", ["torchrun", pytest.param("ray", marks=[needs_package("ray"), pytest.mark.extended])]
+)
 @pytest.mark.usefixtures("ray_home")
 def test_distributed_backends_use_one_model(workdir: Path, backend: str) -> None:
     words = ("generate", "--prompts", "mixed.txt", *SHORT, "--batch-size", "1", "--json")
