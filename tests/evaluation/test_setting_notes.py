@@ -518,3 +518,13 @@ def test_names_with_commas_are_bracketed(compare):
     steps = {"a, seed 1": 4, "a, seed 2": 4, "b": 8}
     section = compare(*(column(name, {"num_inference_steps": n}) for name, n in steps.items()))
     assert any("For [a, seed 1] and [a, seed 2]: " in note for note in section.notes)
+
+
+def test_notes_number_the_names_that_pdflatex_cannot_show(compare):
+    sections = [compare(column("基线", {}), column("基线加损失", {"negative_prompt": "blur"}))]
+    text = render_report("tex", sections)
+    (note,) = (line for line in text.splitlines() if "Generation settings differ." in line)
+    assert re.findall(r"(\d): \\ifdefined\\Umathchar\{\}(\w+)", note) == [
+        ("1", "基线"),
+        ("2", "基线加损失"),
+    ]

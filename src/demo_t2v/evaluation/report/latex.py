@@ -128,7 +128,15 @@ def number_non_latin_names(section: Section) -> Section:
         for (one, new_one), (other, new_other) in permutations(renamed, 2)
     }
     tests = [(metric, pairs[pair], test) for metric, pair, test in section.tests]
-    return replace(section, columns=columns, tests=tests)
+    # Only non-Latin names are numbered in the notes, where others could be ordinary words.
+    names = {
+        old.subject: new.subject
+        for old, new in renamed
+        if _NON_LATIN_TEXT.search(escape_latex(old.subject))
+    }
+    pattern = re.compile("|".join(map(re.escape, sorted(names, key=len, reverse=True))))
+    notes = [pattern.sub(lambda match: names[match[0]], note) for note in section.notes]
+    return replace(section, columns=columns, tests=tests, notes=notes)
 
 
 @dataclass(frozen=True)
