@@ -170,6 +170,27 @@ def test_calls_that_share_a_transformer_take_turns(name):
     assert_close(actual, expected)
 
 
+@pytest.mark.parametrize(
+    ("name", "options"), [("Wan", TIMELINE), ("LTX", {}), ("LTX2", {}), ("LTX2", TIMELINE)]
+)
+def test_call_from_a_callback_has_its_own_lora_scale(name, options):
+    def preview(_, step):
+        if step == 0:
+            found.extend(generate(second, **each) for each in inner)
+
+    first, found = build(name), []
+    lora = LoraConfig(r=2, init_lora_weights=False, target_modules=["proj_out", "to_v"])
+    first.transformer.add_adapter(lora)
+    second = type(first)(**first.components | {"scheduler": copy.deepcopy(first.scheduler)})
+    short = {"num_inference_steps": 2}
+    inner = [short, short | options | {"attention_kwargs": {"scale": 0.5}}]
+    outer = short | options | {"attention_kwargs": {"scale": 0.2}}
+    expected = [generate(first, **each) for each in (*inner, outer)]
+    found.append(generate(first, preview, **outer))
+    assert not torch.allclose(*expected[1:], **TOLERANCE)
+    assert_close(found, expected, rtol=0, atol=0)
+
+
 def test_separate_models_run_at_the_same_time():
     def run_copy(*_):
         results.append(pool.submit(generate, second, **TIMELINE).result(timeout=300))

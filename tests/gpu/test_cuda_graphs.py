@@ -161,6 +161,23 @@ def test_changed_lora_takes_effect(pipe, seen, change, when):
     assert seen["captures"] == (2 if callback is None else 3)
 
 
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_graph_stays_valid_if_a_callback_generates_at_another_lora_scale(pipe, seen, is_fused):
+    def preview(_):
+        previews.append(latents_of(second, **inner))
+
+    add_lora(pipe)
+    if is_fused:
+        pipe.fuse_lora()
+    outer = {"cross_attention_kwargs": {"scale": 1 if is_fused else 0.2}}
+    inner, previews = {"cross_attention_kwargs": {"scale": 0.5}, "num_inference_steps": 1}, []
+    second = DemoPipeline.from_pipe(pipe, scheduler=copy.deepcopy(pipe.scheduler))
+    actual = latents_of(pipe, callback_on_step_end=after_step(1, preview), **outer)
+    assert seen["replays"] >= STEPS - 2
+    assert torch.equal(actual, run_eagerly(pipe, **outer))
+    assert torch.equal(previews[0], latents_of(second, **inner))
+
+
 @pytest.mark.parametrize("target", ["weights", "embeddings"])
 def test_values_that_a_callback_overwrites_take_effect(pipe, seen, target):
     def flip(pipe):

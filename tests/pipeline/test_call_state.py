@@ -10,7 +10,9 @@ import pytest
 import torch
 
 from demo_t2v import DemoPipeline
-from helpers.loras import denoise, make_pipeline
+from demo_t2v.loaders.lora.effects import list_lora_layers
+from helpers.backbone_runs import offload_groups_on_cpu
+from helpers.loras import denoise, make_adapted, make_pipeline
 from helpers.pipelines import changed
 from helpers.program import TIMEOUT
 
@@ -143,3 +145,68 @@ def test_call_leaves_no_state_behind(error):
     pipeline.guidance_scale = 2
     expected = denoise(make_pipeline(), guidance_scale=2)
     assert torch.equal(start(denoise, pipeline).result(TIMEOUT), expected)
+
+
+def at_scale(scale):
+    return {"num_inference_steps": 2, "cross_attention_kwargs": {"scale": scale}}
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner", "state"),
+    [(0, 0.5, "unfused"), (0.2, 1, "fused"), (1, 0, "fused"), (0.2, 0.5, "offloaded DoRA")],
+)
+def test_call_from_a_callback_has_its_own_lora_scale(outer, inner, state):
+    def preview(_):
+        found.append(denoise(second, **at_scale(inner)))
+        with pytest.raises(ZeroDivisionError):
+            denoise(second, **at_scale(0.7), **after_first_step(lambda _: 1 / 0))
+
+    first, found = make_adapted(use_dora=state == "offloaded DoRA"), []
+    if state == "fused":
+        first.fuse_lora()
+    second = changed(first, scheduler=copy.deepcopy(first.scheduler))
+    if state == "offloaded DoRA":
+        offload_groups_on_cpu(first)
+    expected = [denoise(first, **at_scale(scale)) for scale in (inner, outer)]
+    weights = copy.deepcopy([layer.scaling for layer in list_lora_layers([first.unet])])
+    found.append(denoise(first, **at_scale(outer), **after_first_step(preview)))
+    assert not torch.allclose(*expected)
+    assert all(map(torch.equal, found, expected))
+    assert [layer.scaling for layer in list_lora_layers([first.unet])] == weights
+
+
+def test_copy_made_in_a_callback_does_not_keep_the_lora_scale():
+    pipeline, copies = make_adapted(), []
+    keep_copy = after_first_step(lambda pipe: copies.append(copy.deepcopy(pipe)))
+    denoise(pipeline, **at_scale(0.2), **keep_copy)
+    assert torch.equal(denoise(copies[0]), denoise(pipeline))
+
+
+@pytest.mark.parametrize("first", ["call", "encode_prompt"])
+def test_encode_prompt_in_another_thread_has_its_own_lora_scale(first):
+    def encode():
+        return other.encode_prompt("a car", lora_scale=0.5)[0].motion
+
+    def overlap(*_):
+        hook.remove()
+        started.append(start(functions[1]))
+        wait(started, timeout=0.3)  # lets the other thread overtake if nothing stops it
+        was_waiting.append(not started[0].done())
+
+    pipeline, started, was_waiting = make_adapted(), [], []
+    other = share(pipeline, "motion_encoder")
+    functions = [lambda: denoise(pipeline, **at_scale(0.2)), encode][
+        :: 1 if first == "call" else -1
+    ]
+    expected = [function() for function in functions]
+    hook = pipeline.motion_encoder.get_input_embeddings().register_forward_pre_hook(overlap)
+    found = functions[0](), started[0].result(TIMEOUT)
+    assert was_waiting == [True]
+    assert all(map(torch.equal, found, expected))
+
+
+def test_callback_can_encode_a_prompt():
+    pipeline, found = make_adapted(), []
+    encode = after_first_step(lambda pipe: found.append(pipe.encode_prompt("a car")[0].motion))
+    start(denoise, pipeline, **at_scale(0.2), **encode).result(TIMEOUT)
+    assert torch.equal(found[0], pipeline.encode_prompt("a car")[0].motion)

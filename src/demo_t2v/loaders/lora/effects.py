@@ -85,27 +85,33 @@ def change_loras(networks: Iterable[Any], safe_fusing: bool = False) -> Iterator
 
 @contextmanager
 def scale_loras(networks: Iterable[Any], scale: float | None) -> Iterator[None]:
-    """Set up the LoRAs of `networks` for one call, multiplying their weights by `scale`."""
+    """Set up the LoRAs of `networks` for one call, multiplying their weights by `scale`.
+
+    The scale replaces that of an enclosing call until the block ends. The caller must hold the lock
+    of the networks.
+    """
     networks = [n for n in networks if hasattr(n, "peft_config") or hasattr(n, _DIFFERENCES)]
     layers = list_lora_layers(networks)
+    outer = [_get_fusion(layer).call_scale for layer in layers]
+    own = [1.0 if scale is None else scale] * len(layers)
 
-    def set_scale(value: float) -> None:
+    def set_scales(scales: list[float]) -> None:
         with change_loras(networks):
-            for layer in layers:
+            for layer, value in zip(layers, scales, strict=True):
                 _get_fusion(layer).call_scale = value
 
-    # The methods of a component bypass `change_loras`.
-    if scale not in (None, 1) or any(map(_is_outdated, layers)):
-        set_scale(1.0 if scale is None else scale)
-    for network in networks:
-        if hasattr(network, _DIFFERENCES):
-            _add_differences(network, _get_lora_weights(list_lora_layers([network])))
     try:
+        # The methods of a component bypass `change_loras`.
+        if own != outer or any(map(_is_outdated, layers)):
+            set_scales(own)
+        for network in networks:
+            if hasattr(network, _DIFFERENCES):
+                _add_differences(network, _get_lora_weights(list_lora_layers([network])))
         with onload_dora_weights(layers):
             yield
     finally:
-        if scale not in (None, 1):
-            set_scale(1.0)
+        if own != outer:
+            set_scales(outer)
 
 
 def register_differences(network: Any, name: str, differences: Mapping[str, Tensor]) -> None:
