@@ -40,6 +40,8 @@ def save_wan(folder: Path, experts: int = 2) -> Path:
     parts = wan_components() | {"scheduler": scheduler, "transformer": wide_transformer()}
     if experts == 2:
         parts |= {"transformer_2": wide_transformer(), "boundary_ratio": 0.875}
+        # The high-noise steps are short, so this expert would otherwise not change 8-bit pixels.
+        parts["transformer"].proj_out.weight.detach().mul_(10)
     WanPipeline(**parts).save_pretrained(folder)
     return folder
 
