@@ -61,6 +61,21 @@ def test_only_an_abbreviated_expert_outdates_a_lora_of_0_30(tmp_path: Path) -> N
         assert not is_outdated(model, 5, lora=file, lora_expert="both")
 
 
+def test_only_a_checkpoint_with_another_expert_outdates_a_lora_of_0_31(tmp_path: Path) -> None:
+    model = save_wan(tmp_path / "wan")
+    for names, expected in (
+        ("ink_low ink_high-step00001000", True),
+        ("a_high_noise/checkpoint-5/weights", True),
+        ("ink_low-000003 ink_high-000012 a_HN-step00001000 b_low_noise/epoch-4 hat", False),
+    ):
+        files = [
+            save_lora(tmp_path / f"{n}.safetensors", wide_transformer()) for n in names.split()
+        ]
+        assert is_outdated(model, 6, lora=files) == expected
+        assert is_outdated(model, 5, lora=files)
+        assert not is_outdated(model, 6, lora=files, lora_expert=["low"] * len(files))
+
+
 def test_only_an_input_image_outdates_an_ltx2_video_of_0_29(tmp_path: Path) -> None:
     model = save_ltx2(tmp_path / "model")
     Image.new("RGB", (64, 64)).save(tmp_path / "a.png")

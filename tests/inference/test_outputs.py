@@ -81,7 +81,7 @@ def test_saved_video_is_finished(folder: FolderWriter) -> None:
         "seed": 123,
         "file": "7-a-rocket-moves-up-quickly-0.mp4",
         "sha256": hashlib.sha256(file.read_bytes()).hexdigest(),
-        "version": 6,
+        "version": 7,
         "seconds": entry["seconds"],
         "model": "sprites",
         "model_hash": "12ab",

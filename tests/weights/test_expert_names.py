@@ -1,5 +1,6 @@
 """The names of Wan 2.2 files select an expert only if they are meant to."""
 
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,7 @@ def test_abbreviations_name_an_expert(names: str) -> None:
     [
         *("style_H style_L", "style-lo style-hi", "styleHi styleLo", "H_ink_e20 L_ink_e35"),
         *("ink_H/adapter ink_L/adapter", "ink_HI ink_LOW", "ink_high ink_lo", "a_H other a_L"),
+        *("ink_H-step00001000 ink_L", "ink_hi/epoch-4 ink_lo/step-100", "ink_H/epoch2/a ink_L/a"),
     ],
 )
 def test_ambiguous_pair_is_refused(names: str) -> None:
@@ -104,10 +106,35 @@ def test_ambiguous_pair_is_refused(names: str) -> None:
     [
         *("style_a style_b", "hat dog", "hair lips", "ink_H oil_L", "ink_v1 ink_v2", "a_lhs a_rhs"),
         *("ink_L ink_XL", "ink_H ink_H", "H/ink L/oil", "high_contrast low_angle", "ink_H"),
+        *("hat owl", "cat_hop cat_fly", "ash_painting oil_painting", "ink_HQ ink_LQ"),
     ],
 )
 def test_other_names_are_not_a_pair(names: str) -> None:
     assert {*find_experts(names)} == {None}
+
+
+CHECKPOINTS = [
+    *("{}", "{}-000012", "{}-step00001000", "{}_000001500", "{}_e20", "{}Epoch20", "{}-100epoc"),
+    *("{}_final", "{}2025-09-01_12-00-00-save-1000-5-0", "{}_2025-09-01_12-00-00-save-1000-5-0"),
+]
+CHECKPOINT_FOLDERS = [
+    *("{}/epoch-4", "{}/step-1000", "{}/20250901_12-00-00/epoch10/adapter_model"),
+    *("{}/pytorch_lora_weights", "{}/checkpoint-1000/pytorch_lora_weights"),
+]
+
+
+@pytest.mark.parametrize("forms", [CHECKPOINTS, CHECKPOINT_FOLDERS], ids=["files", "folders"])
+def test_expert_does_not_depend_on_the_checkpoint(forms: list[str]) -> None:
+    for first, second in product(forms, repeat=2):
+        names = f"{first} {second}"
+        assert find_experts(names.format("ink_high", "ink_low")) == ["high", "low"], names
+        assert find_experts(names.format("a_low_noise", "b_v2_high")) == ["low", "high"], names
+        assert find_experts(names.format("high_contrast", "ink_low")) == [None, None], names
+
+
+def test_checkpoint_may_precede_the_expert() -> None:
+    assert find_experts("ink_000001500_high ink_low") == ["high", "low"]
+    assert find_experts("low_noise/ink_e20_high") == ["high"]
 
 
 def test_requested_expert_settles_an_ambiguous_pair() -> None:

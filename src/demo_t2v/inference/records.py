@@ -25,7 +25,7 @@ from demo_t2v.config.inference import (
 )
 from demo_t2v.inference.jobs import Job, join_motion_options
 
-RECORD_VERSION: Final = 6
+RECORD_VERSION: Final = 7
 """The version of new records. Raise it for a fix that changes videos, and extend `upgrades`."""
 DEMO_FAMILY: Final = "DEMO"
 OTHER_FAMILY: Final = "Wan or LTX"

@@ -7,6 +7,7 @@
 | 3 | Wan and LTX up to 0.28 | Seeds, model choice, a shift, `_was_corrected_in_version_4` |
 | 4 | 0.29 | Checkpoint defaults, camera motion in prompts, `_was_corrected_in_version_5` |
 | 5 | 0.30 | The defaults of LTX's distillation LoRAs, `_was_corrected_in_version_6` |
+| 6 | 0.31 | The experts of Wan 2.2 LoRAs, as after versions 4 and 5: `had_other_experts` |
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from demo_t2v.loaders.built_in import (
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.upgrades import upgrade_model_name
 from demo_t2v.weights.checkpoint_defaults import is_distillation_lora
-from demo_t2v.weights.expert_names import find_named_expert
+from demo_t2v.weights.expert_names import find_experts_in_name
 
 if TYPE_CHECKING:
     from demo_t2v.inference.request import Request
@@ -128,6 +129,8 @@ def was_corrected(record: VideoRecord, request: Request, job: Job) -> bool:
         return True
     if _GRID_COLUMN in job.id and record.get("seed") != job.seed:  # a column shares its seed
         return True
+    if had_other_experts(record, request):
+        return True
     if version < 6 and _was_corrected_in_version_6(request):
         return True
     if version < 5 and _was_corrected_in_version_5(request, job):
@@ -137,35 +140,46 @@ def was_corrected(record: VideoRecord, request: Request, job: Job) -> bool:
 
 def _was_corrected_in_version_6(request: Request) -> bool:
     model, config = request.model, request.config
-    if model.is_distilled_ltx and config.num_inference_steps == 8:  # the fixed noise levels
-        if model.spec is LTX2:
-            return config.guidance_scale > 1 and not is_distilled_ltx2(model.scheduler)
-        return model.spec is LTX or model.scheduler.get("shift", 1) != 1
-    if not model.index.get("transformer_2", [None])[0] or config.lora_expert:
+    if not model.is_distilled_ltx or config.num_inference_steps != 8:  # the fixed noise levels
         return False
-    files = [lora.file for lora in model.loras]
-    masked = [Path(_ABBREVIATED_EXPERT.sub("xx", str(file))) for file in files]
-    return any(
-        find_named_expert(file, files) != find_named_expert(former, masked)
-        for file, former in zip(files, masked, strict=True)
-    )
+    if model.spec is LTX2:
+        return config.guidance_scale > 1 and not is_distilled_ltx2(model.scheduler)
+    return model.spec is LTX or model.scheduler.get("shift", 1) != 1
 
 
 def _was_corrected_in_version_5(request: Request, job: Job) -> bool:
-    model = request.model
-    if model.spec.family in ("LTX-Video", "LTX-2"):  # the image compression depended on the cores
-        return job.image is not None
-    if not model.index.get("transformer_2", [None])[0] or request.config.lora_expert:
+    """Return True for an LTX video from an image, whose compression depended on the cores."""
+    return request.model.spec.family in ("LTX-Video", "LTX-2") and job.image is not None
+
+
+def had_other_experts(record: VideoRecord, request: Request) -> bool:
+    """Return True if the record's release read other experts from the names of the LoRAs."""
+    version, model = record.get("version", 0), request.model
+    if version >= 7 or request.config.lora_expert:
         return False
-    return any(lora.states.keys() != _get_former_experts(lora.file) for lora in model.loras)
+    if not model.index.get("transformer_2", [None])[0]:
+        return False
+    files = [lora.file for lora in model.loras]
+    transformers = dict(zip(("high", "low"), TRANSFORMERS, strict=True))
+    for lora in model.loras:
+        named = _find_former_experts(lora.file, files, version)
+        former = {transformers[named.pop()]} if len(named) == 1 else {*TRANSFORMERS}
+        if lora.states.keys() != former:
+            return True
+    return False
 
 
-def _get_former_experts(file: Path) -> set[str]:
-    """Return the transformers that a LoRA applied to when only `high_noise` named an expert."""
-    names = ({*_FORMER_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
-    levels = next(filter(None, names), {"high", "low"})
-    experts = dict(zip(("high", "low"), TRANSFORMERS, strict=True))
-    return {experts[level] for level in levels}
+def _find_former_experts(file: Path, files: Sequence[Path], version: int) -> set[str]:
+    """Return the experts that a release found in the name of one of `files`, or of its folder."""
+    if version < 5:  # only `high_noise` and `low_noise`
+        found = (
+            _FORMER_EXPERT_NAME.findall(name.lower()) for name in (file.name, file.parent.name)
+        )
+        return {*next(filter(None, found), ())}
+    if version < 6:  # no abbreviations
+        file, *files = (Path(_ABBREVIATED_EXPERT.sub("xx", str(each))) for each in (file, *files))
+    in_stem = find_experts_in_name(file.stem, (other.stem for other in files))  # with checkpoints
+    return in_stem or find_experts_in_name(file.parent.name, (other.parent.name for other in files))
 
 
 def _was_corrected_in_version_4(request: Request, job: Job) -> bool:

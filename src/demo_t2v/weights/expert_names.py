@@ -2,7 +2,18 @@
 
 `high_noise` and `hinoise` always name an expert. A bare `high` or `low` may instead describe the
 content, as in `high_contrast`, `LOW_ANGLE_shot` or `sky_high`, so the words around it decide. The
-same holds for `HN` and `LN`. Other abbreviations are too ambiguous to act on.
+same holds for `HN` and `LN`. `H`, `L`, `hi` and `lo` are too ambiguous to act on.
+
+The step or epoch that a trainer adds to a name does not count:
+
+| Trainer | Checkpoint |
+|---|---|
+| kohya's sd-scripts, musubi-tuner | `NAME-000012`, `NAME-step00001000` |
+| ai-toolkit | `NAME_000001500`, `NAME_000001500_high_noise` |
+| OneTrainer | `NAME2025-09-01_12-00-00-save-1000-5-0` |
+| DiffSynth-Studio | `NAME/epoch-4`, `NAME/step-1000` |
+| diffusion-pipe | `NAME/20250901_12-00-00/epoch10/adapter_model` |
+| diffusers, SimpleTuner | `NAME/checkpoint-1000/pytorch_lora_weights` |
 """
 
 from __future__ import annotations
@@ -36,7 +47,14 @@ _BEFORE: Final = re.compile(rf"(^|(?<![a-z])({_TECHNICAL}))[\W_]*$", re.IGNORECA
 _AFTER: Final = re.compile(rf"[\W_]*($|({_TECHNICAL})(?![a-z\d]))", re.IGNORECASE)
 _CAPITALIZED: Final = re.compile(r"[\W_]*[A-Z\d]{2,}(?![a-z])")
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\dA-Z_]+")
-_MAX_ABBREVIATION_LENGTH: Final = 3
+_HIGH_WORDS: Final = ("h", "hi", "hn", "high")
+_LOW_WORDS: Final = ("l", "lo", "ln", "low")
+_COUNTER: Final = r"steps?|epochs?|epoc|ep|e|checkpoint|ckpt|save"
+_CHECKPOINT: Final = re.compile(
+    r"(?:^|[ ._-]+|(?<=[a-z])(?=[A-Z]))"
+    rf"(?i:(?:{_COUNTER})[ _-]?\d+|\d+(?:[ _-]?(?:{_COUNTER}))?|final)(?![A-Za-z\d])"
+)
+"""Matches a word such as `-000012`, `_e20`, `Epoch20` or `-100epoc`, with its separator."""
 
 
 def find_lora_experts(files: Sequence[Path], requested: Sequence[str | None]) -> list[str | None]:
@@ -70,14 +88,28 @@ def find_named_expert(file: Path, others: Sequence[Path] = ()) -> str | None:
     """Return `high` or `low` if the file, or else its folder, is named for exactly one expert.
 
     `others` are the files that are used together with `file`. Two names that differ only in `high`
-    and `low`, and in numbers such as the epoch, are a pair of experts.
+    and `low`, and in their checkpoints or other numbers, are a pair of experts.
     """
-    found = _find_experts(file.stem, (other.stem for other in others))
-    found = found or _find_experts(file.parent.name, (other.parent.name for other in others))
-    return found.pop() if len(found) == 1 else None
+    for name, *other_names in zip(*map(_get_names, (file, *others)), strict=True):
+        found = find_experts_in_name(_strip_checkpoint(name), map(_strip_checkpoint, other_names))
+        # In `ink_e20_high`, the epoch shows that `high` does not belong to `ink`.
+        if found := found or find_experts_in_name(name, other_names):
+            return found.pop() if len(found) == 1 else None
+    return None
 
 
-def _find_experts(name: str, others: Iterable[str]) -> set[str]:
+def _get_names(file: Path) -> tuple[str, str]:
+    """Return the name of a file, and the name of its nearest folder that is not a checkpoint."""
+    folders = (folder.name for folder in file.parents)
+    return file.stem, next((name for name in folders if _CHECKPOINT.sub("", name)), "")
+
+
+def _strip_checkpoint(name: str) -> str:
+    return _CHECKPOINT.sub("", name).strip(" ._-")
+
+
+def find_experts_in_name(name: str, others: Iterable[str]) -> set[str]:
+    """Return the experts that one name mentions, given the names that are used together with it."""
     if levels := _NOISE.findall(name):
         return {*map(_get_expert, levels)}
     if _BOTH.search(name):
@@ -112,22 +144,19 @@ def _are_paired(first: re.Match[str], second: re.Match[str]) -> bool:
 
 
 def _may_be_pair(high: Path, low: Path) -> bool:
-    """Return True if two names differ in one short word, with `h` in `high` and `l` in `low`.
+    """Return True if two names differ only in a word that may stand for `high` and `low`.
 
-    Numbers are ignored, and the folders' names count only if the files' names have the same words.
+    Checkpoints and other numbers are ignored, and the folders' names count only if the files' names
+    have the same words.
     """
-    for names in ((high.stem, low.stem), (high.parent.name, low.parent.name)):
-        first, second = ([word.lower() for word in _WORD.findall(name)] for name in names)
+    for names in zip(_get_names(high), _get_names(low), strict=True):
+        first, second = map(_list_words, names)
         if len(first) != len(second):
             return False
         if differences := [(a, b) for a, b in zip(first, second, strict=True) if a != b]:
-            return [[*map(_guess_expert, words)] for words in differences] == [["high", "low"]]
+            return [(a in _HIGH_WORDS, b in _LOW_WORDS) for a, b in differences] == [(True, True)]
     return False
 
 
-def _guess_expert(word: str) -> str | None:
-    """Return the expert that a lowercase word may abbreviate."""
-    if len(word) > _MAX_ABBREVIATION_LENGTH and word != "high":
-        return None
-    experts = [expert for initial, expert in _EXPERT_BY_INITIAL.items() if initial in word]
-    return experts[0] if len(experts) == 1 else None
+def _list_words(name: str) -> list[str]:
+    return [word.lower() for word in _WORD.findall(_strip_checkpoint(name))]
