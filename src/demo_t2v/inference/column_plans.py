@@ -22,6 +22,7 @@ from demo_t2v.inference.records import (
 )
 from demo_t2v.inference.request import Request
 from demo_t2v.inference.stored_videos import StoredVideos
+from demo_t2v.inference.upgrades import had_other_experts
 
 
 def choose_ids(
@@ -136,12 +137,15 @@ def plan_column(
         is_superseded = any((prompt, repeat, name) in rows for name in (None, record.get("id")))
         return is_superseded or record.get("seed") in seeds or _has_other_settings(record, request)
 
+    # The columns must be comparable, so the experts of an earlier release are not kept.
+    records = folder.read_records().values() if request.model.loras else ()
     plan = plan_videos(
         replace(request, jobs=jobs),
         folder,
         overwrite and not is_resumed,
         allow_variants=True,
         is_outdated=is_outdated,
+        keep_former=not any(had_other_experts(record, request) for record in records),
     )
     return replace(plan, marker=marker if overwrite or is_resumed else "")
 
@@ -163,4 +167,5 @@ def _has_other_settings(record: VideoRecord, request: Request) -> bool:
     command = {key: value for key, value in record.items() if key in request.shared}
     recorded, wanted = get_effective_settings(command), get_effective_settings(request.shared)
     has_other_seed = "row_seed" not in record and recorded.get("seed") != wanted["seed"]
-    return has_other_seed or bool(find_differences(recorded, wanted))
+    differences = find_differences(recorded, wanted)
+    return has_other_seed or bool(differences) or had_other_experts(record, request)

@@ -92,10 +92,12 @@ def plan_videos(
     overwrite: bool = False,
     allow_variants: bool = False,
     is_outdated: Callable[[VideoRecord], bool] | None = None,
+    keep_former: bool = True,
 ) -> Plan:
     """Match the requested videos with the stored ones, and name the videos to generate.
 
     `is_outdated` selects further videos to set aside, among those that are not reused.
+    `keep_former` keeps a complete set of videos that the request gave in an earlier release.
 
     Raises UserError if a video exists with other settings, unless one of the two options is set.
     """
@@ -113,7 +115,7 @@ def plan_videos(
         kept = matcher.claim(lambda match: not match.differences and is_intact(match.file))
     if overwrite and not matcher.open_jobs:  # nothing is left to resume, so start again
         matcher, kept = _Matcher(request, records), {}
-    if not overwrite:
+    if keep_former and not overwrite:
         kept |= matcher.claim(lambda m: m.is_former_result and is_intact(m.file), every_job=True)
     replaced = matcher.claim(lambda match: match.is_same_row and not match.differences)
     if allow_variants:
