@@ -1,15 +1,25 @@
 """What follows from a LoRA's name or strength is the same in all columns of a comparison."""
 
+import json
+import re
+from itertools import combinations
+
+import numpy as np
 import pytest
 from diffusers import LTXPipeline
+from typer.testing import CliRunner
 
+from demo_t2v.cli import app
 from demo_t2v.cli.videos import build_jobs
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.inference.axes import parse_axis
+from demo_t2v.inference.column_plans import plan_column
 from demo_t2v.inference.comparison import resolve_columns
+from demo_t2v.inference.outputs import MANIFEST, OutputFolder
+from demo_t2v.inference.planning import plan_videos
 from demo_t2v.inference.sweep import Sweep
-from helpers.backbone_runs import save_wan, wide_transformer
+from helpers.backbone_runs import load_runner, run, save_wan, wide_transformer
 from helpers.community_files import save_lora
 from helpers.tiny_video_models import ltx_components
 
@@ -23,7 +33,8 @@ def files(tmp_path_factory):
     folder = tmp_path_factory.mktemp("loras")
     save_wan(folder / "a14b")
     save_wan(folder / "wan", experts=1)
-    for seed, name in enumerate(("ink-high-studio", "ink-low-studio", "a_H", "a_L", "hat", "dog")):
+    names = ("ink-high-studio", "ink-low-studio", "a_H", "a_L", "hat", "dog")
+    for seed, name in enumerate((*names, "ink-high-studio-step00001000")):
         save_lora(folder / f"{name}.safetensors", wide_transformer(), seed)
     parts = ltx_components()
     LTXPipeline(**parts).save_pretrained(folder / "ltx")
@@ -50,8 +61,78 @@ def list_experts(shared, varied, model="a14b", **typed):
 
 
 def test_shared_lora_keeps_the_expert_that_its_partner_reveals():
-    found = list_experts("ink-low-studio", "dog ink-high-studio")
-    assert found == [[LOW], [LOW, BOTH], [LOW, HIGH]]
+    found = list_experts("ink-low-studio", "ink-high-studio-step00001000 ink-high-studio")
+    assert found == [[LOW], [LOW, HIGH], [LOW, HIGH]]
+
+
+class Resolved(BaseException):
+    """Ends a command as soon as its columns are resolved."""
+
+
+@pytest.fixture
+def compare(monkeypatch):
+    """Run `compare` on `none`, a high-noise LoRA and `dog`. Return the experts, or the error."""
+
+    def stop(*args):
+        raise Resolved(resolve_columns(*args).requests)
+
+    def run_command(words):
+        varied = "lora=none,ink-high-studio.safetensors,dog.safetensors"
+        command = ["compare", "a dog", "--model", "a14b", "--vary", varied]
+        try:
+            result = CliRunner().invoke(app, [*command, *words.split()])
+        except Resolved as resolved:
+            return [[[*lora.states] for lora in each.model.loras] for each in resolved.args[0]]
+        assert result.exit_code == 2
+        return " ".join(result.stderr.split())
+
+    monkeypatch.setattr("demo_t2v.cli.compare.resolve_columns", stop)
+    return run_command
+
+
+@pytest.mark.parametrize("expert", ["", "--lora-expert low"])
+def test_varied_loras_on_different_experts_are_refused_until_the_user_chooses(compare, expert):
+    words = f"--lora ink-low-studio.safetensors {expert}"
+    error = compare(words)
+    assert "high for ink-high-studio.safetensors, both for dog.safetensors" in error
+    common, own = re.findall("`(.*?)`", error)
+    assert compare(f"{words} {common}") == [[LOW], [LOW, HIGH], [LOW, HIGH]]
+    assert compare(f"{words} {own}") == [[LOW], [LOW, HIGH], [LOW, BOTH]]
+
+
+def test_experts_without_a_lora_option_belong_to_the_varied_loras(compare):
+    low, both = "--lora-expert low ", "--lora-expert both "
+    assert compare(low) == [[], [LOW], [LOW]]
+    assert compare(low + both) == [[], [LOW], [BOTH]]
+    assert compare(f"lora=hat.safetensors {both}{low}") == [[BOTH], [BOTH, LOW], [BOTH, LOW]]
+    assert "one for each (2), but got 3" in compare(low * 3)
+    assert "both set and varied" in compare(f"{low} --vary lora_expert=high,low")
+
+
+def test_comparison_replaces_videos_in_which_0_31_used_other_experts(tmp_path):
+    def plan(name):
+        sweep = Sweep.create(config, [parse_axis(f"lora={name}.safetensors,none")], None, ["lora"])
+        request = resolve_columns(sweep, build_jobs).requests[0]
+        folder = OutputFolder(tmp_path / name)
+        folder.path.mkdir()
+        (folder.path / "a.mp4").write_bytes(b"video")
+        record = request.make_record(request.jobs[0]) | {"version": 6, "file": "a.mp4"}
+        record |= {"sha256": folder.hash_file("a.mp4"), "settings_hash": "0"}
+        (folder.path / MANIFEST).write_text(json.dumps(record) + "\n", "utf-8")
+        assert not plan_videos(request, folder).missing  # `generate` keeps a finished folder
+        return [*plan_column(request, folder, {}, overwrite=False).replaced]
+
+    config = InferenceConfig(prompt="a dog", model="a14b", lora="ink-low-studio.safetensors")
+    assert plan("ink-high-studio-step00001000") == ["a.mp4"]
+    assert plan("ink-high-studio") == []
+
+
+def test_lora_on_either_expert_changes_the_pixels(files):
+    options = {"scheduler": "euler", "lora": "hat.safetensors"}
+    videos = [run(load_runner(files / "a14b", **options, lora_expert=e)) for e in ("high", "low")]
+    videos.append(run(load_runner(files / "a14b", scheduler="euler")))
+    for first, second in combinations(videos, 2):
+        assert np.abs(first - second).mean() > 2 / 255
 
 
 def test_loras_that_are_never_loaded_together_are_not_a_pair():

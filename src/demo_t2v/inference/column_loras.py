@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.backbones.specs import LTX_FAMILIES, get_spec
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config.inference import LoraOptions
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import inform
+from demo_t2v.inference.axes import Axis
 from demo_t2v.loaders.sources import locate
 from demo_t2v.weights.checkpoint_defaults import find_ltx_lora_defaults
 from demo_t2v.weights.expert_names import find_lora_experts
@@ -45,6 +49,58 @@ def share_experts(configs: Sequence[InferenceConfig], count: int) -> list[Infere
             options = {"lora_expert": [*shared, *own[count:]]}
             results[index] = load(InferenceConfig, configs[index], (), options)
     return results
+
+
+def assign_experts(axes: Sequence[Axis], experts: Sequence[str]) -> list[Axis]:
+    """Give the varied LoRAs the `experts` that the user chose: one for all, or one for each."""
+    if any(axis.key == "lora_expert" for axis in axes):
+        raise ConfigError(
+            "The expert of the varied LoRAs is both set and varied. Move it from --lora-expert "
+            "into the list of --vary."
+        )
+    return [_assign_to_values(axis, experts) if axis.key == "lora" else axis for axis in axes]
+
+
+def _assign_to_values(axis: Axis, experts: Sequence[str]) -> Axis:
+    values = [*axis.values]
+    indices = [index for index, value in enumerate(values) if value.options.get("lora")]
+    if len(experts) == 1:
+        experts = [*experts] * len(indices)
+    if len(experts) != len(indices):
+        raise ConfigError(
+            "After one --lora-expert per --lora, expected one for all varied LoRAs or one for each "
+            f"({len(indices)}), but got {len(experts)}."
+        )
+    for index, expert in zip(indices, experts, strict=True):
+        options = {**values[index].options, "lora_expert": expert}
+        values[index] = replace(values[index], options=options)
+    return replace(axis, values=values)
+
+
+def check_varied_experts(configs: Sequence[InferenceConfig], shared: Sequence[LoraOptions]) -> None:
+    """Raise ConfigError if the varied LoRAs, which follow the `shared` ones, differ in experts."""
+    columns = {
+        config.loras[-1].source: list_experts(config, [lora.expert for lora in config.loras])
+        for config in configs
+        if _has_experts(config)
+    }
+    varied = {source: experts[-1] for source, experts in columns.items()}
+    if len({*varied.values()}) < 2:
+        return
+    examples = {expert: source for source, expert in reversed(varied.items())}
+    found = ", ".join(f"{expert} for {source}" for expert, source in reversed(examples.items()))
+    first = next(iter(columns.values()))
+    untyped = [expert for lora, expert in zip(shared, first, strict=False) if not lora.expert]
+    common = next(expert for expert in varied.values() if expert != "both")
+    raise ConfigError(
+        f"The names of the varied LoRAs select different experts ({found}). To compare them on one "
+        f"expert, add `{_format_experts([*untyped, common])}`. To keep these experts, add "
+        f"`{_format_experts([*untyped, *varied.values()])}`."
+    )
+
+
+def _format_experts(experts: Sequence[str]) -> str:
+    return " ".join(f"--lora-expert {expert}" for expert in experts)
 
 
 def share_distilled_settings(configs: Sequence[InferenceConfig]) -> list[InferenceConfig]:

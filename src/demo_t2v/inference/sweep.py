@@ -16,7 +16,12 @@ from demo_t2v.core.file_names import slugify
 from demo_t2v.core.limits import MAX_COMPARED_COLUMNS, MAX_VIDEOS
 from demo_t2v.core.messages import inform
 from demo_t2v.inference.axes import Axis, AxisValue, RunValue
-from demo_t2v.inference.column_loras import list_experts, share_distilled_settings, share_experts
+from demo_t2v.inference.column_loras import (
+    check_varied_experts,
+    list_experts,
+    share_distilled_settings,
+    share_experts,
+)
 from demo_t2v.inference.jobs import split_batches
 from demo_t2v.inference.run_labels import RunArgument
 from demo_t2v.inference.synthetic.default_model import (
@@ -115,9 +120,12 @@ class Sweep:
         if self.run:
             configs = _adopt_run_defaults(configs, self.run)
         configs = _drop_unused_options(configs)
+        by_name = [i for i, own in enumerate(configs) if own.loras and not own.lora_expert]
         if self._shared_loras:
             configs = [_prepend_loras(config, self.config) for config in configs]
             configs = share_experts(configs, len(self._shared_loras))
+        if any(axis.key == "lora" and axis is not self.run for axis in self.axes):
+            check_varied_experts([configs[index] for index in by_name], self._shared_loras)
         if any(axis.key == "lora_strength" for axis in self.axes):
             configs = share_distilled_settings(configs)
         return [
