@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from demo_t2v.call_state import StepObserver
 from demo_t2v.core import cuda_graphs
 from demo_t2v.core.devices import free_memory
 from demo_t2v.diffusion import prepared_unet
 from demo_t2v.diffusion.caching import CacheConfig
-from demo_t2v.diffusion.call_state import StepObserver
 from demo_t2v.models import fused_kernels
 from demo_t2v.pipeline import DemoPipeline
 from helpers.kernel_pipelines import (

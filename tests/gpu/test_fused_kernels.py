@@ -13,9 +13,9 @@ from diffusers.models.resnet import ResnetBlock2D
 from peft import LoraConfig
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from demo_t2v.call_state import StepObserver
 from demo_t2v.core.precision import disable_tf32
 from demo_t2v.diffusion.caching import CacheConfig
-from demo_t2v.diffusion.call_state import StepObserver
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.models import fused_kernels, ops
 from demo_t2v.models.autoencoder import encode_clips

@@ -26,7 +26,7 @@ print(ModelScopeDDIMScheduler().scale_model_input)
 """
 MODULES = """
     demo_t2v demo_t2v.pipeline demo_t2v.loaders.* demo_t2v.weights.* demo_t2v.diffusion.caching
-    demo_t2v.conditioning.pipeline_inputs demo_t2v.diffusion.call_state
+    demo_t2v.conditioning.pipeline_inputs demo_t2v.call_state
     demo_t2v.inference.modular_blocks
     diffusers diffusers.configuration_utils diffusers.utils diffusers.utils.dummy_pt_objects
     diffusers.utils.hub_utils diffusers.loaders.lora_base diffusers.pipelines.pipeline_utils

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import nn
 from torch._dynamo.callback import CallbackArgs, CallbackTrigger, on_compile_end, on_compile_start
 
-from demo_t2v.diffusion.call_state import StepObserver
+from demo_t2v.call_state import StepObserver
 from demo_t2v.pipeline import DemoPipeline
 from support.gpu.calls import (
     Generate,
