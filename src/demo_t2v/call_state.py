@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import torch
-from torch import Tensor
+from diffusers import SchedulerMixin
+from torch import Tensor, nn
 
 from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.diffusion.guidance import Denoiser
@@ -19,6 +20,26 @@ from demo_t2v.diffusion.prepared_unet import PreparedUNet
 from demo_t2v.diffusion.sampling import denoising_loop
 from demo_t2v.diffusion.windows import fuse_windows
 
+
+class CalledPipeline(Protocol):
+    """The members of `DemoPipeline` that a call reads or writes."""
+
+    call_state: CallState | None
+    _guidance_scale: float | None
+    _interrupt: bool
+    cuda_graphs: bool
+    scheduler: SchedulerMixin
+    unet: nn.Module
+    content_encoder: nn.Module | None
+    motion_encoder: nn.Module | None
+
+    @property
+    def interrupt(self) -> bool: ...
+
+    def progress_bar(self, *, total: int) -> AbstractContextManager[Any]: ...
+
+
+PipelineT = TypeVar("PipelineT", bound=CalledPipeline)
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -37,7 +58,7 @@ class StepObserver:
 class CallState:
     """The denoising loop of one call. While it runs, it is the pipeline's `call_state`."""
 
-    pipeline: Any
+    pipeline: CalledPipeline
     denoiser: GuidedDenoiser
     windows: Sequence[slice]
     num_frames: int
@@ -127,24 +148,25 @@ class CallState:
         return self.append_padding(updated.pop("latents", latents))
 
 
-def isolate_calls(method: Callable[P, R]) -> Callable[P, R]:
+def isolate_calls(
+    method: Callable[Concatenate[PipelineT, P], R],
+) -> Callable[Concatenate[PipelineT, P], R]:
     """Make the calls of pipelines that share a scheduler, UNet or text encoder take turns.
 
     A call advances the scheduler and scales the LoRAs of the models, but does not change the VAE.
     """
 
     @wraps(method)
-    def isolated(*args: P.args, **options: P.kwargs) -> R:
-        pipeline: Any = args[0]
+    def isolated(pipeline: PipelineT, /, *args: P.args, **options: P.kwargs) -> R:
         models = [pipeline.unet, pipeline.content_encoder, pipeline.motion_encoder]
         with lock_pipeline(pipeline, [pipeline.scheduler, *models]):
             if pipeline.call_state is None:
-                return method(*args, **options)
+                return method(pipeline, *args, **options)
             # A callback has called its own pipeline, which works if it swaps the scheduler.
             # The outer call still needs these values.
             outer = pipeline._guidance_scale, pipeline._interrupt
             try:
-                return method(*args, **options)
+                return method(pipeline, *args, **options)
             finally:
                 pipeline._guidance_scale, pipeline._interrupt = outer
 
