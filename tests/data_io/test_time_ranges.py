@@ -1,8 +1,8 @@
 """Tables with start and end times give clips from inside each range."""
 
-import re
-import shutil
+import json
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -68,6 +68,9 @@ TABLES = [
     "file;timestamp;caption / @;0:00:00,000 --> 0:00:02,900;night / @;3,1-7,5;day",
     "file,timestamp,caption / @,[0. 3.],night / @,[3.  7.5],day",
     """video,timestamp,text / film,"[['0:00', '0:03'], ['0:03', '0:07']]",['night' 'day']""",
+    "file,start,end,text / @,\"[0, 3]\",\"[3, 7.5]\",['night' 'day']",
+    'file,cut,caption / @,"[0, 24]",night / @,"[24, -1]",day',
+    "file,start,end,start_frame,end_frame,caption / @,0,3,,,night / @,,,24,60,day",
 ]
 
 
@@ -105,6 +108,7 @@ def test_segments_buckets_decoded_clips_and_shards_keep_the_ranges(open_table, t
         ("-0.007,3", range(24)),
         (".5,3", range(4, 24)),
         ("3,nan", range(24, 60)),
+        ("3,-1", range(24, 60)),
     ],
 )
 def test_single_range_applies_unless_the_clip_is_already_cut(open_table, times, frames):
@@ -130,19 +134,15 @@ def test_row_with_an_impossible_range_is_a_bad_clip(open_table, times):
             ("start;end", cells)
             for cells in ("00:00:02:00;00:00:04:00", "0m2s;0m4s", "2 sec;4 sec")
         ),
-        *(("start;end", cells) for cells in ("2;#REF!", "#N/A;#N/A", "2;-1", "-2;4", "1m;2m")),
+        *(
+            ("start;end", cells)
+            for cells in ("2;#REF!", "#N/A;#N/A", "-1;-1", "2;-10", "-2;4", "1m;2m")
+        ),
         ("start;end", "2000ms;4000ms"),
         ("start;end", "2;2"),
         ("start;duration", "2;PT2S"),
         ("start_ms;end_ms", "2,000;4,000"),
         ("start_frame;end_frame", "0:02;0:30"),
-        *(
-            ("timestamp", cell)
-            for cell in ("0m2s-0m4s", "00:00:02:00-00:00:04:00", "2 sec - 4 sec")
-        ),
-        *(("timestamp", cell) for cell in ("from 2 to 4", "2-", "[2, None]")),
-        ("timestamp", "[np.float64(2.0), np.float64(4.0)]"),
-        *(("cut", cell) for cell in ("[8, -1]", "[-8, 30]", "[8 -30]", "{'start': 8, 'end': 30}")),
     ],
 )
 def test_only_range_of_a_video_is_not_ignored_if_unreadable(open_table, columns, cells, default):
@@ -170,30 +170,11 @@ def test_zero_to_minus_one_is_the_whole_video(open_table, column, cell):
         ("duration", "3", 60),
         ("start_time,duration", "-0.007000,7.5", 60),  # as ffprobe reports them
         ("start_time,duration", "0.000000,N/A", 60),
-        ("start,video_duration", "20,2", 60),
+        ("start,duration", "2,-1", 44),
     ],
 )
 def test_duration_needs_a_start_column_and_no_end_column(open_table, columns, cells, frames):
     assert open_table(f"file,{columns},caption / @,{cells},day").read_metadata(0).frames == frames
-
-
-@pytest.mark.parametrize(
-    ("start", "end", "renamed"),
-    [("start_time", "end", "end_time"), ("start", "stop_time", "end")],
-)
-def test_start_and_end_with_unlike_names_are_refused(open_table, start, end, renamed):
-    table = "file,{},{},duration,caption / @,2,6,2,day"
-    with pytest.raises(ClipError, match=f"rename `{end}` to `{renamed}`"):
-        open_table(table.format(start, end))
-    assert open_table(table.format(start, renamed)).read_metadata(0).frames == 32
-    assert open_table(table.format(f"ignored_{start}", end)).read_metadata(0).frames == 60
-
-
-def test_duration_in_an_unclear_unit_is_refused(open_table):
-    table = "file,start_frame,duration,caption / @,8,16,day"
-    with pytest.raises(ClipError, match="rename `duration` to `duration_frames`"):
-        open_table(table)
-    assert open_table(table.replace("duration", "duration_frames")).read_metadata(0).frames == 16
 
 
 @pytest.mark.parametrize(
@@ -209,9 +190,33 @@ def test_rows_with_dates_are_used_whole(open_table, date):
         assert open_table(table).read_metadata(0).frames == 60
 
 
-def test_times_after_the_sampled_rows_are_read(open_table):
-    videos = open_table("file,start,end,caption" + " / @,,,all" * 1000 + " / @,0,3,night")
-    assert videos.read_metadata(1000).frames == 24
+@pytest.mark.parametrize(
+    ("columns", "blank", "cells"),
+    [
+        ("start,end", ",", "0,3"),
+        ("start_time,end_time", "NA,NA", "0,3"),
+        ("start_time,duration", ",2", "0,3"),
+        ("timestamp", "", "0-3"),
+        ("segment", "whole", "0-3"),
+    ],
+)
+def test_times_after_the_sampled_rows_are_read(open_table, columns, blank, cells):
+    videos = open_table(f"file,{columns},caption{f' / @,{blank},all' * 1000} / @,{cells},night")
+    assert [videos.read_metadata(row).frames for row in (0, 1000)] == [60, 24]
+
+
+@pytest.mark.parametrize("option", [None, "start,end:s"])
+def test_keys_after_the_sampled_records_are_read(open_table, option):
+    records = [{"file": "@", "caption": "all"}] * 1000
+    records.append(records[0] | {"start": 0, "end": 3})
+    videos = open_table("\n".join(map(json.dumps, records)), time_columns=option)
+    assert [videos.read_metadata(row).frames for row in (0, 1000)] == [60, 24]
+
+
+@pytest.mark.parametrize("cell", ["0m2s-0m4s", "2", "[-8, 30]", "soon"])
+def test_faulty_cell_in_a_column_of_ranges_makes_its_row_unusable(open_table, cell):
+    videos = open_table(f"file;timestamp;caption / @;{cell};day / @;0-3;night")
+    assert [videos.has_unreadable_range(row) for row in (0, 1)] == [True, False]
 
 
 @pytest.mark.parametrize(("unreadable", "is_refused"), [(1, False), (3, True)])
@@ -230,154 +235,83 @@ def test_unreadable_range_of_a_missing_video_does_not_count(open_table):
 
 
 @pytest.mark.parametrize(
-    "table",
+    ("option", "columns", "night", "day"),
     [
-        "file,start_time,caption / @,0,night / @,3,day",
-        "file,start_idx,end_idx,caption / @,0,3,night / @,3,6,day",
+        ("a,b:s", "a;b", "0;3", "0:03;-1"),
+        ("In Point, Out Point:ms", "in_point;out-point", "0;3000", "3000;7500"),
+        ("a,b:us", "a;b", "0;3000000", "3000000;7500000000"),
+        ("a+b:frames", "a;b", "0;24", "24;12"),
+        ("a,clip_length:s", "a;clip_length", "0;3", "3;2"),
+        ("a:frames", "a", "0:24", "24:-1"),
+        ("a:s", "a", "0:3", "3:07"),
+        ("a:s", "a", "['0:00', '0:03']", "0:03-0:07"),
+        ("a:s", "a", "{'start_sec': 0, 'end_sec': 3}", "{'end': '0:07', 'start': '0:03'}"),
+        ("a:s", "start;end;a", "3;7;0-3", "0;3;3-7"),
     ],
 )
-def test_times_without_an_end_or_a_unit_are_refused(open_table, table):
-    with pytest.raises(ClipError, match="`end_time`"):
-        open_table(table)
+def test_declared_columns_are_read(open_table, option, columns, night, day):
+    table = f"file;{columns};caption / @;{night};night / @;{day};day"
+    assert_own_scenes(sample(open_table(table, time_columns=option), 3))
 
 
 @pytest.mark.parametrize(
-    ("column", "first", "second"),
-    [
-        ("start_time", "30", "30"),
-        ("ts", "1714557600", "1714557700"),
-        ("ts", '"[1714557600, 1714557610]"', '"[1714557700, 1714557710]"'),
-        ("ts", '"2,5"', '"2,5"'),
-        ("recorded", "2024-05", "2024-06"),
-        ("crop", '"[480, 640]"', '"[480, 640]"'),
-        ("frame_size", '"[480, 640]"', '"[720, 1280]"'),
-        ("bucket", "480x640", "720x1280"),
-        ("box", '"[1, 2, 3, 4]"', '"[2, 3, 4, 5]"'),
-        ("point", '"[1, 5]"', '"[6, 2]"'),
-        ("score", '"0,5"', '"0,75"'),
-        ("clip_id", "1-2", "1-3"),
-        ("relevant_clip_ids", '"[1, 2]"', '"[3, 4]"'),
-        ("timezone_offset", "2", "2"),
-        pytest.param("track", *(f'"{[[0, end]] * 200}"' for end in (1, 2)), id="keypoints"),
-        ("start_image", "1.png", "2.png"),
-        ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00"),
-        ("timestamp", "20240501-100000", "20240502-110000"),
-        ("timestamp", "01.05.2024", "02.05.2024"),
-        ("timestamp", "01-05-2024 10:00", "02-05-2024 11:00"),
-        ("timestamp", "2024:05:01 10:00:00", "2024:05:02 11:00:00"),
-        ("timestamp", "01.05.24", "01.05.24"),
-        ("age_range", "2-5", "2-5"),
-        ("start_x,end_x", "2,5", "2,5"),
-        ("rating", "1", "2"),
-        ("start,end", "Paris,Rome", "Rome,Oslo"),
-        ("start_frame,end_frame", "1.png,2.png", "3.png,4.png"),
-        ("segment", "s01e02", "s01e03"),
-    ],
+    ("unit", "ranges"),
+    [("s", [[0, 3], [3, 7]]), ("frames", ["0:24", "24:60"]), ("s", ["0:3", "3:7"])],
 )
-def test_other_columns_are_not_ranges(open_table, column, first, second):
-    videos = open_table(f"file,{column},caption / @,{first},night / @,{second},day")
-    assert videos.get_time_range(0) is None
+def test_declared_list_has_one_range_per_caption(open_table, unit, ranges):
+    record = json.dumps({"file": "@", "clips": ranges, "caption": [*SCENES]})
+    assert_own_scenes(sample(open_table(record, time_columns=f"clips:{unit}"), 3))
 
 
 @pytest.mark.parametrize(
-    ("columns", "cells"),
-    [
-        *((f"start_time,{name}", "2,3") for name in ("length", "clip_duration")),
-        *((f"{name},num_frames", "16,24") for name in ("start_frame", "start_idx")),
-        *(("start_ms,len", "2000,3000"), ("clipStart,clipEnd", "0:02,0:05")),
-        ("offset,duration", "2,3"),
-        ("start_time,length", '"2,5",3'),
-    ],
+    ("times", "frames"), [("600,607.4", 60), ("5,15", 20), ("600,603", None), ("0,0", None)]
 )
-def test_start_without_a_partner_is_refused_with_advice_that_works(open_table, columns, cells):
-    table = "file,{},caption / gone.mp4,{cells},night / @,{cells},day".replace("{cells}", cells)
-    with pytest.raises(ClipError, match="no matching end") as error:
-        open_table(table.format(columns))
-    start, _, duration, _, ignored = re.findall(r"`(\w+)`", str(error.value))[1:]
-    if "End" not in columns:
-        assert open_table(table.format(f"{start},{duration}")).read_metadata(1).frames == 24
-    assert not open_table(table.format(f"{ignored},{columns.split(',')[1]}")).has_time_ranges
+def test_declared_range_counts_as_cut_only_if_as_long_as_the_video(
+    open_table, tmp_path, times, frames
+):
+    videos = open_table(f"file,start,end,caption / @,{times},day", time_columns="start,end:s")
+    if frames is None:
+        with pytest.raises(ClipError, match="empty or outside"):
+            videos.check_videos()
+        return
+    assert videos.read_metadata(0).frames == frames
+    with patch("demo_t2v.data.clips.range_cuts.cut_video", return_value=()):  # stored whole
+        write_shards(videos, tmp_path / "shards")
+    stream = ShardedClips(tmp_path / "shards", **SIZE)
+    assert min(find_frames(clip for _ in range(4) for clip in stream)["day"]) >= 60 - frames
+
+
+def test_none_also_turns_off_the_known_names(open_table):
+    assert not open_table(TABLES[0], time_columns="none").has_time_ranges
 
 
 @pytest.mark.parametrize(
-    ("column", "starts"),
+    ("option", "message"),
     [
-        ("start_time", ["0", "5", "30", "130"]),  # as in AudioCaps
-        ("start_time", ["0", "0.023", "", "N/A"]),  # as ffprobe reports them
-        ("start_time", ["2024-05-01 10:00", "1714557600"]),
-        ("start_frame", ["0", "1"]),
-        ("start_x", ["2", "3"]),
-        ("shape", ['"[480, 640]"', '"[720, 1280]"']),
-        ("other", ['"[480, 640]"', '"[720, 1280]"']),
-        ("labels", ['"[1, 2]"', '"[3, 4]"']),
-        ("sentiment", ['"[0.2, 0.8]"', '"[0.4, 0.6]"']),
-        ("window", ['"[2, 9.5]"', '"[30, 37.5]"']),  # clips that are already cut
-        ("window", ['"[0, 7.5]"', '"[0, 7.5]"']),
-        ("window", ['"[2, 12]"', '"[5, 15]"']),
-        ("confidence_interval", ['"[0.6, 0.9]"', '"[0.7, 0.8]"']),
-        ("token_spans", ['"[[2, 5]]"', '"[[1, 3]]"']),
-        ("from", ["1", "2"]),
-        ("t0", ["0.3", "0.5"]),
-        ("from,to", ["Paris,Rome", "Oslo,Bern"]),
-        ("from,to", ["2019,2020", "2021,2023"]),
-        ("in,out", ["1,0", "0,1"]),
-        ("duration_in_seconds", ["7", "7"]),
+        ("start_time,stop:s", "no `stop` column.*file, start_time, end_time, caption"),
+        *((option, "s, ms, us, frames") for option in ("start_time,end_time:min", "timestamp")),
+        *((option, "Expected START,END:UNIT") for option in ("a,b,c:s", "a,:s", "")),
     ],
 )
-def test_videos_with_one_row_and_no_range_are_used_whole(open_table, tmp_path, column, starts):
-    rows = [f"file,{column},caption"]
-    for number, start in enumerate(starts):
-        shutil.copy(tmp_path / "film.mp4", tmp_path / f"clip{number}.mp4")
-        rows.append(f"clip{number}.mp4,{start},day")
-    assert not open_table(" / ".join(rows)).has_time_ranges
+def test_invalid_option_names_the_valid_choices(open_table, option, message):
+    with pytest.raises(ClipError, match=message):
+        open_table(TABLES[0], time_columns=option)
 
 
-@pytest.mark.parametrize(
-    ("first", "second"), [("[0, 3]", "[3, 7.5]"), ("[[0, 3]]", "[[3, 7]]"), ("0:00-0:03", "3 to 7")]
-)
-def test_unknown_column_of_ranges_is_refused_with_advice_that_works(open_table, first, second):
-    table = f"file;{{}};caption / @;{first};night / @;{second};day"
-    with pytest.raises(ClipError, match=r"`window` to `timestamp`.*`window` to `ignored_window`"):
-        open_table(table.format("window"))
-    assert_own_scenes(sample(open_table(table.format("timestamp"))))
-    assert not open_table(table.format("ignored_window")).has_time_ranges
+def test_declared_columns_select_the_table_instead_of_caption_files(open_table, tmp_path):
+    (tmp_path / "film.txt").write_text("all")
+    with pytest.raises(ClipError, match="no table with time ranges"):
+        VideoClips(tmp_path, tmp_path, time_columns="start_time,end_time:s")
+    open_table(TABLES[0])
+    assert len(VideoClips(tmp_path, tmp_path, time_columns="start_time,end_time:s")) == 2
 
 
-@pytest.mark.parametrize(
-    ("columns", "cells"),
-    [
-        ("relevant_windows", "[[3, 7]]"),
-        ("moment", "0:03-0:07"),
-        ("from;to", "3;7"),
-        ("time_from;time_to", "0:03;0:07"),
-        ("from_frame;to_frame", "24;56"),
-        ("t0;t1", "3;7"),
-        ("t1;t2", "3;8"),
-        ("window_frames", "[24, 56]"),
-        ("window_ms", "[3000, 7000]"),
-        ("frame_0;frame_1", "24;56"),
-        ("In;Out", "3;7"),
-    ],
-)
-def test_range_under_another_name_is_refused_with_one_row_per_video(open_table, columns, cells):
-    table = f"file;{{}};caption / @;{cells};day"
-    with pytest.raises(ClipError, match=f"`ignored_{columns.split(';')[0].lower()}`"):
-        open_table(table.format(columns))
-    assert not open_table(table.format(f"ignored_{columns}")).has_time_ranges
-
-
-def test_ranges_in_milliseconds_are_refused_with_advice_that_works(open_table):
-    table = "file;{};caption / @;[0, 3000];night / @;[3000, 7500];day"
-    with pytest.raises(ClipError, match="`timestamp_ms` for milliseconds"):
-        open_table(table.format("window_ms"))
-    assert_own_scenes(sample(open_table(table.format("timestamp_ms"))))
-
-
-def test_column_is_refused_only_if_most_filled_cells_are_pairs(open_table):
-    table = "file;labels;caption / @;[1, 2];a / @;[3, 4];b / @;{0};c / @;{0};d / @;{0};e"
-    assert not open_table(table.format("[1, 2, 3]")).has_time_ranges
-    with pytest.raises(ClipError, match="pairs of numbers in `labels`"):
-        open_table(table.format("[]"))
+def test_table_without_a_path_column_keeps_its_ranges(open_table):
+    assert open_table("prompt,start,end / film,0,3").read_metadata(0).frames == 24
+    with pytest.raises(ClipError, match="--time-columns a,b:s"):
+        open_table("prompt,a,b / film,0,3")
+    with pytest.raises(ClipError, match="several time ranges"):
+        open_table('prompt,timestamp / film,"[[0, 3], [3, 7]]"')
 
 
 @pytest.mark.parametrize("times", ["20,30", "5,4", "4,4"])

@@ -8,7 +8,7 @@ import signal
 from contextlib import suppress
 from itertools import chain, repeat
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -20,6 +20,7 @@ from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.core.signals import StopSignal
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.data.pairing.unread_numbers import UnreadNumberCheck
 from demo_t2v.training.data import chunk_encoder, chunks, samples
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor
@@ -231,20 +232,22 @@ def test_full_disk_does_not_delete_the_file_of_a_running_process(config, monkeyp
     assert running.exists()
 
 
-def test_run_on_a_table_that_is_now_refused_continues_after_renaming(config, tmp_path, monkeypatch):
+def test_cache_is_kept_if_a_table_that_now_asks_is_answered_with_none(config, tmp_path):
+    def answer(option):
+        dataset = config.train_dataset.model_copy(update={"time_columns": option})
+        return config.model_copy(update={"train_dataset": dataset})
+
     (tmp_path / "clips/a.txt").unlink()
-    table, text = tmp_path / "clips/metadata.csv", "file,{},length,caption\na.mp4,2,3,a car falls"
-    table.write_text(text.format("start"))
-    with monkeypatch.context() as patch:  # as an earlier release started the run
-        patch.setattr("demo_t2v.data.pairing.tables.check_no_unread_times", Mock())
-        encode(config)
+    (tmp_path / "clips/metadata.csv").write_text("file,a,b,c,caption\na.mp4,2,3,5,a car falls")
+    with patch.object(UnreadNumberCheck, "ask"):  # as an earlier release started the run
+        assert encode(config) == CLIPS
         trained = fingerprint_dataset(config.train_dataset)
-    with pytest.raises(ClipError, match=r"continue a run .* rename `start` to `ignored_start`"):
+    with pytest.raises(ClipError, match=r"continue a run .* `--time-columns none`"):
         encode(config)
-    table.write_text(text.format("ignored_start"))
     assert trained
-    assert fingerprint_dataset(config.train_dataset) == trained
-    assert_complete(config)
+    assert fingerprint_dataset(answer("none").train_dataset) == trained
+    options = "none", "a,b:s", "a,b:s", "a,c:s", "none"
+    assert [bool(encode(answer(option))) for option in options] == [False, True, False, True, True]
 
 
 def test_corrupt_videos_after_a_long_one_are_refused_only_above_the_limit(config, tmp_path):

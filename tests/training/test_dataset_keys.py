@@ -50,6 +50,7 @@ NOT_COVERED = {
     "weight": "needs several datasets; see the test of mixed datasets below",
     "max_bad_share": "only decides when to stop",
     "threads": "changes only speed",
+    "time_columns": "needs a table with times; see test_cache_resume.py",
     "caption": "needs a clip without a caption; see test_default_caption.py",
 }
 

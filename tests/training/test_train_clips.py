@@ -350,3 +350,17 @@ def test_columns_can_be_named(clips: Path, flat_folder: Path, tmp_path: Path) ->
         assert "1.mp4" in cached.metadata()["videos_of_clips"]
     config = yaml.safe_load((tmp_path / "runs/clips.yaml").read_text("utf-8"))
     assert config["train_dataset"]["path_column"] == "target"
+
+
+def test_run_starts_after_an_answer_and_remembers_it(flat_folder: Path, tmp_path: Path) -> None:
+    (clips := tmp_path / "clips").mkdir()
+    write_video(np.zeros((12, 32, 32, 3), np.uint8), clips / "a.mp4", 2, "mp4")
+    (clips / "metadata.csv").write_text("file,a,b,caption\na.mp4,1,4,a dog\n")
+    words = "train", "--clips", "clips", "--model", flat_folder, "num_steps=1", "preview_prompts=[]"
+    assert_one_line(in_process.run(tmp_path, *words), 2, "--time-columns a,b:s")
+    assert not (tmp_path / "runs").exists()
+    done = in_process.run(tmp_path, *words, "--time-columns", "a,b:s")
+    assert done.returncode == 0, done.stderr
+    encode = "data", "encode", "--config", "runs/clips.yaml"
+    assert "(0 newly" in in_process.run(tmp_path, *encode).stderr
+    assert "(1 newly" in in_process.run(tmp_path, *encode, "--time-columns", "none").stderr

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.errors import advise_on_device_errors
-from demo_t2v.cli.options import drop_none
+from demo_t2v.cli.options import TimeColumnsOption, drop_none
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.errors import ConfigError
@@ -81,6 +81,7 @@ def shards(
     caption_column: Annotated[
         str | None, typer.Option(help="Caption column. Default: detected.")
     ] = None,
+    time_columns: TimeColumnsOption = None,
     max_bad_share: Annotated[
         float | None,
         typer.Option(
@@ -103,7 +104,8 @@ def shards(
         columns = {"path_column": path_column, "caption_column": caption_column}
     if csv and not path_exists(csv) and path_exists(videos / csv):  # as in `train --captions`
         csv = videos / csv
-    source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
+    options = drop_none(time_columns=time_columns, max_bad_share=max_bad_share)
+    source = VideoClips(csv or videos, videos, **columns, **options)
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)
     with progress_bar("writing the shards", None):
@@ -127,6 +129,7 @@ def encode(
         list[str] | None,
         typer.Argument(metavar=OverridesMetavar("[KEY=VALUE]..."), show_default=False),
     ] = None,
+    time_columns: TimeColumnsOption = None,
 ) -> None:
     """Precompute the features of the training clips and cache them in the `latents` folder.
 
@@ -134,9 +137,10 @@ def encode(
     """
     with progress_bar("starting", None):
         from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
-        from demo_t2v.training.settings import load_run
+        from demo_t2v.training.settings import format_override, load_run
 
-        settings = resolve_models(load_run(config, overrides or []).config)
+        flag = [format_override("train_dataset.time_columns", time_columns)] if time_columns else []
+        settings = resolve_models(load_run(config, [*(overrides or []), *flag]).config)
         if not isinstance(settings, DenoiserTrainConfig):
             raise ConfigError(
                 f"`demo-t2v data encode` supports only denoiser training configs, but {config} "

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from demo_t2v.cli.errors import advise_on_device_errors
+from demo_t2v.cli.options import TimeColumnsOption
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.streams import reserve_stdout
@@ -111,6 +112,7 @@ def train(
         str | None,
         typer.Option(help="Column of the table with the captions. Default: detected."),
     ] = None,
+    time_columns: TimeColumnsOption = None,
     from_scratch: Annotated[
         bool,
         typer.Option(
@@ -146,6 +148,7 @@ def train(
         "captions": captions,
         "path_column": path_column,
         "caption_column": caption_column,
+        "time_columns": time_columns,
     }
     flags = {"num_steps": steps, "lr": lr, "batch_size": batch_size, "lora.rank": rank}
     overrides = [

@@ -14,8 +14,8 @@ for the first layout that fits (`_LayoutSearch`):
 5. Any other table or text file that names an existing clip, in the order of rule 2.
 6. An incomplete layout: caption files for only some clips, or else a table without its videos.
 
-If the user names a path or caption column, rules 1 and 4 skip the text files. WebVid's `videoid`
-and `name` do not count, because they are a config's defaults.
+If the user names a path, caption or time column, rules 1 and 4 skip the text files. WebVid's
+`videoid` and `name` do not count, because they are a config's defaults.
 
 **Which row of a table or list belongs to a clip?** The first that fits (`rules`):
 
@@ -141,6 +141,8 @@ class _LayoutSearch:
         self._finder, self._options = finder, options
         columns = {options.path_column, options.caption_column}
         self._has_named_column = bool(columns - {None, WEBVID_PATH, WEBVID_CAPTION})
+        if options.time_columns not in (None, "none"):
+            self._has_named_column |= any(map(is_likely_table, self._tables))
         self._text_files = SidecarFinder(finder, TEXT_EXTENSIONS)
         self._adjacent_files = self._text_files.find_adjacent()
         self._errors: list[ClipError] = []

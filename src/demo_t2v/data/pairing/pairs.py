@@ -18,8 +18,8 @@ from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.video.sampling import TimeRange
 
-_STRING: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
-_STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{_STRING.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
+QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
+_STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{QUOTED.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
 """Matches the string representation of a list of strings, including NumPy's comma-free format."""
 _NESTED_KEYS: Final = ("caption", "text", "sentence")
 """Keys that may hold the caption text when a caption list contains objects instead of strings."""
@@ -50,12 +50,25 @@ class PairingOptions:
         caption_column: Column with the captions.
         first_number: For numbered video files, the number that corresponds to the first prompt.
         default_caption: Caption for the clips in the folder that have none.
+        time_columns: Columns with the time ranges, such as `from,to:s`, or `none`.
     """
 
     path_column: str | None = None
     caption_column: str | None = None
     first_number: int | None = None
     default_caption: str | None = None
+    time_columns: str | None = None
+
+
+class UnreadNumbers(NamedTuple):
+    """The cells with numbers in a row that has no time range, by column."""
+
+    where: str
+    cells: dict[str, str]
+    numbers: tuple[float, ...]
+    """The sorted numbers, if there are enough for a range."""
+    time: str
+    """A column that holds one time and is named like one, if any."""
 
 
 class VideoCaptionPair(NamedTuple):
@@ -73,6 +86,7 @@ class VideoCaptionPair(NamedTuple):
     """The part of the video that the captions describe, if the table gives one."""
     problem: str = ""
     """Why the row cannot be read. Such a row counts as unusable."""
+    unread: UnreadNumbers | None = None
 
 
 @dataclass(frozen=True)
@@ -124,7 +138,7 @@ def parse_captions(cell: Any) -> tuple[str, ...]:
     if isinstance(cell, str):
         text = cell.strip()
         if text[:1] == "[" and _STRING_LIST.fullmatch(text):
-            return parse_captions([*map(_parse_string, _STRING.findall(text))])
+            return parse_captions([*map(_parse_string, QUOTED.findall(text))])
         if text.startswith(("{", "[{")):  # as pandas writes it to a CSV
             return _parse_objects(text) or (text,)
         return (text,) if text else ()

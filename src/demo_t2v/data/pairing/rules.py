@@ -140,8 +140,13 @@ def _pair_by_name(
     columns = collect_columns(records[:SAMPLE_ROWS])
     problem = f"{file} has no column of video paths"
     if finder is not None:
-        reader = RowReader(str(file), columns, (), options)
-        texts = {record.number: pair for record in records for pair in reader.read([record])}
+        reader = RowReader(str(file), columns, (), options, not finder.has_selected_clips)
+        texts: dict[int, VideoCaptionPair] = {}
+        for record in records:
+            for pair in reader.read([record]):
+                if texts.setdefault(record.number, pair) != pair:
+                    raise ClipError(f"{record.where} has several time ranges. Add a path column.")
+        reader.ranges.check_declared_names(str(file))
         checked = records if check_ids else ()
         pairing = pair_by_file_name(str(file), texts, finder, options.first_number, checked)
         if pairing.example or finder.has_selected_clips:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
+from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
@@ -31,8 +31,8 @@ from demo_t2v.data.pairing.pairs import (
     VideoCaptionPair,
     parse_captions,
 )
-from demo_t2v.data.pairing.time_ranges import UNREADABLE, find_time_columns
-from demo_t2v.data.pairing.unread_times import check_no_unread_times
+from demo_t2v.data.pairing.time_ranges import RangeReader
+from demo_t2v.data.pairing.unread_numbers import find_unread_numbers, select_unread_columns
 from demo_t2v.data.tables import Columns, TableRow, iter_records, normalize_column_name
 from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
 from demo_t2v.data.tables.records import (
@@ -40,7 +40,6 @@ from demo_t2v.data.tables.records import (
     get_spreadsheet_error,
     warn_about_spreadsheet_error,
 )
-from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.sampling import TimeRange
 
 SAMPLE_ROWS: Final = 1000
@@ -105,7 +104,7 @@ def pair_with_table(
     records = iter(records)
     sample = [*islice(records, SAMPLE_ROWS)]
     if not sample[0].header:
-        options = PairingOptions(default_caption=options.default_caption)
+        options = replace(options, path_column=None, caption_column=None)
     elif finder and _is_data_row(sample[0].header, finder):
         numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
         sample.insert(
@@ -119,9 +118,6 @@ def pair_with_table(
         return None
     is_training = not (finder and finder.has_selected_clips)
     reader = RowReader(table, columns, path.names, options, is_training)
-    if is_training and not reader.has_times:
-        find_file = partial(_find_file, columns, path, finder) if finder else None
-        check_no_unread_times(table, columns, path.names, find_file)
     method = table
     if sample[0].header:
         hint = f"; --path-column selects {format_names(path.rivals)} instead" if path.rivals else ""
@@ -136,14 +132,6 @@ def pair_with_table(
     if "model_hash" in sample[0].header:  # in a manifest of `generate`, the last record counts
         pairs = [*{pair.key: pair for pair in pairs}.values()]
     return PairingResult(method, pairs, example)
-
-
-def _find_file(columns: Cells, path: PathColumn, finder: VideoFinder, row: int) -> Path:
-    """Return the video of a sampled row. Raises FileNotFoundError if the row names none."""
-    key = "/".join(filter(None, (format_path(columns[name][row]) for name in path.names)))
-    if not key:
-        raise FileNotFoundError
-    return find_video(finder.folder, path.match.files.get(row, key))
 
 
 def _is_data_row(header: Sequence[str], finder: VideoFinder) -> bool:
@@ -169,20 +157,15 @@ class RowReader:
         self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
         self._text_parts = [name for name in _PARTS if any(map(is_text, columns.get(name, ())))]
         """In the other parts, only cells with text count, since `motion` may be a score."""
-        self._times = find_time_columns(table, columns, path) if is_training else None
-        self._keeps_error_rows = is_training and self._needs_captions
-
-    @property
-    def has_times(self) -> bool:
-        """True if the table has columns of time ranges."""
-        return self._times is not None
+        self.ranges = RangeReader(columns, options.time_columns if is_training else "none")
+        self._keeps_error_rows = is_training and self._needs_captions and bool(path)
 
     def describe(self) -> str:
         """Describe the chosen caption column and its alternatives."""
         names = [self._caption] if self._caption else self._text_parts
         others = format_names(self._alternatives)
         hint = f"; --caption-column selects {others} instead" if others else ""
-        times = f"times in {format_names(self._times.names)}, " if self._times else ""
+        times = f"times in {format_names(self.ranges.names)}, " if self.ranges.names else ""
         return f"{times}captions in {format_names(names)}{hint}"
 
     def read(self, records: Iterable[TableRow], warn: bool = False) -> Iterator[VideoCaptionPair]:
@@ -197,11 +180,8 @@ class RowReader:
                 header = record.header
                 names = _normalize_header(header)
                 *folders, path, caption, content, motion = self._find_indices(names)
-                times = (
-                    [names.index(n) if n in names else -1 for n in self._times.names]
-                    if self._times
-                    else []
-                )
+                times = self.ranges.select_header(names)
+                unread = select_unread_columns(names, self._path) if self.ranges.is_detected else {}
                 used = [*folders, path, caption, content, motion, *times]
                 if merged := describe_merged_cell(record, used, self._table):
                     raise AmbiguityError(merged)
@@ -236,13 +216,14 @@ class RowReader:
             if not captions and self._needs_captions:
                 uncaptioned.append(key or record.where)
             pair = VideoCaptionPair(key, captions, parts[0], parts[1])
-            if self._times and (ranges := self._times.parse([cells[i] for i in times])):
-                if ranges == [UNREADABLE]:
-                    problem = self._times.describe_problem([cells[i] for i in times])
-                    pair = pair._replace(problem=problem)
-                yield from _split_by_range(pair, ranges)
+            if times and (found := self.ranges.read(cells)):
+                yield from _split_by_range(pair._replace(problem=found[1]), found[0])
+            elif unread and (numbers := find_unread_numbers(record.where, cells, unread, caption)):
+                yield pair._replace(unread=numbers)
             else:
                 yield pair
+        if warn:
+            self.ranges.check_declared_names(self._table)
         if warn and uncaptioned:
             warn_once(
                 f"{self._table}: The caption is empty for {format_examples(uncaptioned)} "

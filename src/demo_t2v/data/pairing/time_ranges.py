@@ -1,297 +1,234 @@
-"""Read the start and end times in the rows of a caption table."""
+"""Read the time ranges of a caption table, from `time_columns` or from columns with known names."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property, reduce
-from itertools import filterfalse, product
+from functools import lru_cache, reduce
+from itertools import product
 from typing import Any, Final
 
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.pairing.columns import Cells, format_path
 from demo_t2v.data.pairing.pairs import AmbiguityError
+from demo_t2v.data.tables import normalize_column_name
 from demo_t2v.data.tables.records import MEDIA_FILE_NAME, get_spreadsheet_error
 from demo_t2v.data.video.sampling import TimeRange
 
 UNREADABLE: Final = TimeRange(-1.0, -1.0)
 """Stands for times that cannot be read. No table gives this range."""
-IGNORED_PREFIX: Final = "ignored_"
-"""A column whose name starts with this prefix is never taken to hold times."""
+UNITS: Final = {"s": 1, "ms": 1000, "us": 1_000_000, "frames": 1}
+"""The divisor that converts each unit to seconds or frames."""
 
-_TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
-TIME_NAME: Final = re.compile(
-    r".*(time|frame|sec|milli|(?<![a-z])ms(?![a-z])).*|(?:[\W_]|start|begin|end|cut|span|segment"
-    r"|range|action|caption|clip|event|scene|shot|video|offset|ms|at|s|t)+"
+TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)|^ts$")
+OTHER_UNIT: Final = re.compile(r"micro|nano|(?<![a-z])([un]s|min(ute)?s?|hours?)(?![a-z:])")
+_TIME_NAME: Final = re.compile(
+    r".*(frame|milli|(?<![a-z])(sec|ms(ec)?(?![a-z]))).*|(.*_(?=.*time))?([\W_]|start|begin|end"
+    r"|stop|time|stamp|code|cut|span|segment|range|action|caption|clip|event|scene|shot|video"
+    r"|source|orig(inal)?|offset|sec(ond)?|(h+:)?mm:ss|ms(ec)?|at|in|s|t)+"
 )
-"""Matches `clip_start` or `narration_start_sec`, but not `start_x` or `age_range`."""
+"""Matches `clip_start` or `narration_start_sec`, but not `age_range` or `start_time_ticks`."""
+LENGTH_NAME: Final = re.compile(
+    r"(.*_)?(duration|dur|length|len)([\W_].*)?|((n|nb|num|total)_?)?(frames|seconds)|frame_count"
+)
 _DURATION_NAME: Final = re.compile(r"duration[\W_]*(s|secs?|seconds|ms|frames)?\W*")
-_DATE: Final = re.compile(
-    r"\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|\d{8}[-_ T]\d{4}|\d{10}"
-    r"|(?!00)\d\d([-.])(?!00)\d\d\2\d\d\b|\d+/\d+/\d|\d{4}(-\d-|\s?[\u5e74\ub144])|.*\d\s*[ap]m\b"
-    r"|(19|20)\d\d-(0[1-9]|1[0-2])$|[\d:.]+\s*(z|utc|gmt)\b|[\d:.]+\+\d\d:\d\d$"
-    r"|(.*[\W\d])?(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)",
+START: Final = re.compile("start|begin")
+_END: Final = re.compile(r"(^|_)(end|stop)")
+DATE: Final = re.compile(
+    r"""[\[('" ]*+(?:\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|1\d{9}(\d{3})*\b"""
+    r"|(19|20)\d\d(0[1-9]|1[0-2])(\d\d[-_ T]?\d{4})|(19|20)\d\d-(0[1-9]|1[0-2])$"
+    r"|(?!00)\d\d([-.])(?!00)\d\d\8\d\d\b|\d+/\d+/\d|\d{4}(-\d-|\s?[\u5e74\ub144])|.*\d\s*[ap]m\b"
+    r"|[\d:.]+\s*(z|utc|gmt)\b|[\d:.]+\+\d\d:\d\d$"
+    r"|(.*[\W\d])?(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec))",
     re.IGNORECASE,
 )
 """Matches the start of a date, a Unix time or a time of day with a zone, AM or PM."""
-_TIMES: Final = re.compile(r"""\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
-"""Matches positions in a video, such as `0:01.5` or `[30, 90]`."""
 _TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
 _DASH: Final = r"(?:(?<![eE])-+>?|[\u2013\u2014~]|to)"
 _SEPARATOR: Final = re.compile(rf"""(?:[\s,;'"()\[\]>/|]|{_DASH})+""")
-_WORDY_RANGE: Final = re.compile(
-    rf"(from)?\W*\d[\d:.,]*\s*[a-z]*\s*{_DASH}\s*\d[\d:.,]*\s*[a-z]*\W*|\[?\{{.*(start|begin).*"
-    r"|[\[(](?=.*\d).*,.*[\])]"
-)
-"""Matches a range that `_TIMES` does not, such as `20 sec - 24 sec` or `[20, None]`."""
 _NEGATIVE: Final = re.compile(r"""(^|[,;(\['"])\s*-\d|^\[.*\s-\d""")
-_WHOLE_VIDEO: Final = re.compile(r"""[\s(\['"]*0([.,]0+)?['",;\s]+-1([.,]0+)?[\s)\]'"]*""")
+_OPEN_END: Final = re.compile(r"""(^|(?<=[,;\s'"]))-1([.,]0*)?(?![\d.])""")
 _NEAR_ZERO: Final = re.compile(r"-0[.,][0-4]\d*")
 """Matches the slightly negative start that ffprobe reports for many files."""
-NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
-"""Ways in which tables mark a missing value."""
-_START: Final = re.compile("start|begin")
-_END: Final = re.compile(r"(^|_)(end|stop)")
-_FORMATS: Final = {
-    "s": "times as seconds, MM:SS or HH:MM:SS",
-    "ms": "milliseconds as plain numbers",
-    "frames": "frames as plain numbers",
-}
+_NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
 
 
 @dataclass(frozen=True)
 class TimeColumns:
-    """A start column with an end or duration column, or one column whose cells hold both times."""
+    """A start column with an end or length column, or one column whose cells hold ranges."""
 
     names: tuple[str, ...]
-    has_duration: bool = False
+    unit: str
+    has_length: bool = False
+    is_declared: bool = False
 
-    @cached_property
-    def _unit(self) -> str:
-        return get_unit(self.names[0])
+    @classmethod
+    def from_option(cls, option: str) -> TimeColumns:
+        """Parse a value of `time_columns` other than `none`."""
+        columns, _, unit = option.rpartition(":")
+        names = tuple(map(normalize_column_name, re.split("[,+]", columns)))
+        if unit.strip() not in UNITS or len(names) > 2 or not all(names):
+            raise AmbiguityError(
+                f"Invalid `time_columns` {option!r}. Expected START,END:UNIT, START+LENGTH:UNIT, "
+                f"RANGES:UNIT or none, where UNIT is one of: {', '.join(UNITS)}."
+            )
+        has_length = len(names) == 2 and ("+" in columns or bool(LENGTH_NAME.fullmatch(names[1])))
+        return cls(names, unit.strip(), has_length, is_declared=True)
 
     def parse(self, cells: Sequence[Any]) -> list[TimeRange]:
-        """Return the ranges in a row's cells, or `[UNREADABLE]`. Dates give no range."""
+        """Return the ranges in a row's cells, or `[UNREADABLE]`. Empty cells give no range."""
         texts = [format_path(cell) for cell in cells]
-        positions = texts[:1] if self.has_duration else texts
-        if all(map(_lacks_position, positions)):
+        if all(map(self._lacks_time, texts[:1] if self.has_length else texts)):
             return []
         try:
-            times = self._parse_times(texts)
+            pairs = zip(*self._split(texts), strict=True)
+            return [self._parse_range(*pair) for pair in pairs] or [UNREADABLE]
         except ValueError:
             return [UNREADABLE]
-        scale = 1000 if self._unit == "ms" else 1
-        return [
-            TimeRange(start / scale, end / scale, self._unit == "frames")
-            for start, end in zip(times[::2], times[1::2], strict=True)
-        ]
 
     def describe_problem(self, cells: Sequence[Any]) -> str:
         """Explain why a row whose range is `UNREADABLE` cannot be used."""
-        found = " and ".join(
-            f"{quote_value(format_path(cell))} in `{name}`"
-            for name, cell in zip(self.names, cells, strict=True)
-        )
+        texts = (quote_value(format_path(cell)) for cell in cells)
+        found = " and ".join(map("{} in `{}`".format, texts, self.names))
+        form = "seconds, MM:SS or HH:MM:SS" if self.unit == "s" else f"plain numbers ({self.unit})"
         return (
-            f"Cannot read the time range from {found}. Write {_FORMATS[self._unit]}. If the "
-            f"captions describe the whole video, {_describe_renaming(self.names[0])}."
+            f"Cannot read the time range from {found}. Write {form}. If the captions describe "
+            "whole videos, set `time_columns` to none."
         )
 
-    def _parse_times(self, texts: Sequence[str]) -> list[float]:
-        """Return alternating starts and ends. Raises ValueError if any part is not a time."""
-        if _WHOLE_VIDEO.fullmatch(" ".join(texts)):
-            return [0, math.inf]
-        if len(texts) == 2:  # an empty cell leaves that side open
-            is_from_start = texts[0].lower() in NO_TIME or _NEAR_ZERO.fullmatch(texts[0])
-            start = 0 if is_from_start else self._parse_time(texts[0])
-            end = math.inf if texts[1].lower() in NO_TIME else self._parse_time(texts[1])
-            return [start, start + end if self.has_duration else end]
+    def _lacks_time(self, text: str) -> bool:
+        return text.lower() in _NO_TIME or (not self.is_declared and bool(DATE.match(text)))
+
+    def _split(self, texts: Sequence[str]) -> list[list[str]]:
+        """Return the starts and the ends in a row's cells."""
+        if len(texts) == 2:
+            return [re.findall(r"""[^\s,'"\[\]]+""", t) if t[:1] == "[" else [t] for t in texts]
         text = re.sub(r"(?<=\d)\s+(?=m?s\b)", "", texts[0])
+        if self.is_declared and "{" in text:  # such as {"start_sec": 2, "end_sec": 4}
+            keys = (rf"""['"](?:{key})\w*['"]: *""" for key in ("start|begin", "end|stop"))
+            sides = [re.findall(key + r"""['"]?([^'",}]*)""", text) for key in keys]
+            return sides if len(sides[0]) == text.count("{") else [[], []]
+        if self.is_declared and not re.search(rf"(?<!:){_DASH}", text):
+            has_clock_times = text.count(":") > 1 and not re.search(r":(?![0-5]\d\b)", text)
+            if self.unit != "s" or not has_clock_times:
+                text = text.replace(":", " ")  # such as `40:80`
+        text = _OPEN_END.sub("none", text)
         parts = re.split(rf"\s*{_DASH}\s*", text.strip("[]()"))  # keeps decimal commas
         if len(parts) != 2 or any(re.search(r"[\s;'\"]", part) for part in parts):
             parts = [*filter(None, _SEPARATOR.split(text))]
-        if not parts or len(parts) % 2 or _NEGATIVE.search(text):
-            raise ValueError(text)
-        return [*map(self._parse_time, parts)]
+        return [[], []] if _NEGATIVE.search(text) else [parts[::2], parts[1::2]]
+
+    def _parse_range(self, first: str, last: str) -> TimeRange:
+        is_from_start = first.lower() in _NO_TIME or _NEAR_ZERO.fullmatch(first)
+        start = 0 if is_from_start else self._parse_time(first)
+        is_open = last.lower() in _NO_TIME or _OPEN_END.fullmatch(last)
+        end = math.inf if is_open else self._parse_time(last) + (start if self.has_length else 0)
+        scale, in_frames = UNITS[self.unit], self.unit == "frames"
+        return TimeRange(start / scale, end / scale, in_frames, is_declared=self.is_declared)
 
     def _parse_time(self, text: str) -> float:
         """Convert a number in the column's unit, or `MM:SS` or `HH:MM:SS` to seconds."""
-        number = text.removesuffix(self._unit).rstrip().replace(",", ".")
+        number = text.removesuffix(self.unit).rstrip().replace(",", ".")
         number = number.removesuffix(".")  # NumPy prints 4.0 as `4.`
         number = f"0{number}" if number.startswith(".") else number
         # In frames or milliseconds, `0:03` has another unit, and `1,500` may be 1500.
-        is_unclear = self._unit != "s" and re.search(r":|,\d{3}\b", text)
+        is_unclear = self.unit != "s" and re.search(r":|,\d{3}\b", text)
         if is_unclear or not _TIME.fullmatch(number):
             raise ValueError(text)
         return reduce(lambda total, part: 60 * total + part, map(float, number.split(":")))
 
-
-def parse_pairs(text: str) -> list[TimeRange]:
-    """Return the pair or the list of pairs in a cell of any column, or [] for other content."""
-    if not _TIMES.fullmatch(text.replace("to", "-")) or _is_date_or_decimal(text):
-        return []
-    pairs = TimeColumns(("timestamp",)).parse([text])
-    is_flat_list = len(pairs) > max(1, len(re.findall(r"[\[(]", text)))  # such as a bounding box
-    return [] if is_flat_list or pairs == [UNREADABLE] else pairs
-
-
-def suggest_ignoring(name: str) -> str:
-    """Return the advice for a refused column whose times should not be used."""
-    return (
-        "To keep the clips whole, or to continue a run that has already trained on this table, "
-        f"{_describe_renaming(name)}."
-    )
-
-
-def _describe_renaming(name: str) -> str:
-    return f"rename `{name}` to `{IGNORED_PREFIX}{name}`"
-
-
-def list_videos_of_rows(columns: Cells, path: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return each row's cells in the path columns."""
-    return [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
+    def may_hold_times(self, cells: Sequence[Any]) -> bool:
+        """Return False for other content, such as dates, first frames or a single time."""
+        if len(cells) == 2:
+            texts = [*map(format_path, cells[:1] if self.has_length else cells)]
+            texts = [t for t in texts if not (MEDIA_FILE_NAME.search(t) or DATE.match(t))]
+            return any(re.search(r"\d", text) or get_spreadsheet_error(text) for text in texts)
+        name = self.names[0]
+        is_one_time = name == "ts" or bool(START.search(name)) != bool(_END.search(name))
+        is_decimal = is_one_time and re.fullmatch(r"[\d.]+,\d+", str(cells[0]))
+        return not is_decimal and self.parse(cells) not in ([], [UNREADABLE])
 
 
 def get_unit(name: str) -> str:
-    """Return the unit that a column's name implies: `frames`, `ms` or `s`."""
-    if "frame" in name or name == "cut":  # as in Open-Sora-Plan
+    """Return the unit that a column's name implies."""
+    if re.search("frame|idx|index|^cut$", name):  # `cut` as in Open-Sora-Plan
         return "frames"
+    if re.search(r"micro|(?<![a-z])us(ec)?(?![a-z])", name):
+        return "us"
     return "ms" if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else "s"
 
 
-def _lacks_position(text: str) -> bool:
-    """Return True if a cell is empty or holds a date."""
-    return text.lower() in NO_TIME or _DATE.match(text) is not None
+def is_time_name(name: str) -> bool:
+    """Return True for the name of a time in seconds, milliseconds or frames."""
+    return bool(_TIME_NAME.fullmatch(name)) and not OTHER_UNIT.search(name)
 
 
-def _is_date_or_decimal(text: str) -> bool:
-    """Return True for dates, Unix times and a number with a decimal comma, such as `2,5`."""
-    return _starts_with_date(text) or re.fullmatch(r"[\d.]+,\d+", text) is not None
+@lru_cache
+def _list_known_columns(header: tuple[str, ...]) -> list[TimeColumns]:
+    """List the columns whose names stand for time ranges, in order of precedence."""
+    used = [name for name in header if not name.startswith("ignored_")]
+    names = [name for name in used if TIME_COLUMN.search(name) and is_time_name(name)]
+    names.sort(key=lambda name: (name == "ts", "frame" in name))
+    starts = [*filter(START.search, names)]
+    pairs = [(start, START.sub(word, start)) for start in starts for word in ("end", "stop")]
+    pairs = [pair for pair in pairs if pair[1] in used]
+    singles = [(name,) for name in names if not any(name in pair for pair in pairs)]
+    found = [TimeColumns(columns, get_unit(columns[0])) for columns in (*pairs, *singles)]
+    if not any(_END.search(name) and ("time" in name or is_time_name(name)) for name in used):
+        for start, length in product(starts, filter(_DURATION_NAME.fullmatch, used)):
+            if get_unit(start) == get_unit(length):
+                found.append(TimeColumns((start, length), get_unit(start), has_length=True))
+    return found
 
 
-def _starts_with_date(text: str) -> bool:
-    """Return True for a date or a Unix time, or a list of them."""
-    return _DATE.match(text.lstrip("[('\" ")) is not None
+class RangeReader:
+    """Reads each row's ranges. `sample` has the first rows, and `option` is `time_columns`."""
 
+    def __init__(self, sample: Cells, option: str | None) -> None:
+        def is_filled(columns: TimeColumns) -> bool:
+            rows = zip(*(sample[name] for name in columns.names), strict=True)
+            return any(map(columns.may_hold_times, rows))
 
-def _list_filled_cells(columns: Cells, *names: str) -> list[str]:
-    """List the cells of the named columns that are neither empty nor dates."""
-    texts = (format_path(cell) for name in names for cell in columns[name])
-    return [text for text in texts if not _lacks_position(text)]
+        self.is_detected = option is None
+        self._declared = [] if option in (None, "none") else [TimeColumns.from_option(option)]
+        self._sampled, self._seen = [*sample], dict.fromkeys(sample)
+        self._certain = self._declared or [*filter(is_filled, self._list_columns(()))]
+        """The columns in which any content that cannot be read makes a row unusable."""
+        self.names = self._certain[0].names if self._certain else ()
+        self._selected: list[tuple[TimeColumns, list[int]]] = []
 
+    def _list_columns(self, header: Sequence[str]) -> list[TimeColumns]:
+        names = tuple(dict.fromkeys([*self._sampled, *header]))  # a JSON record may omit its end
+        return _list_known_columns(names) if self.is_detected else self._declared
 
-def _may_hold_times(texts: Sequence[str]) -> bool:
-    """Return False for cells of another kind, such as place names or the files of first frames."""
-    others = sum(
-        not get_spreadsheet_error(text)
-        and (not re.search(r"\d", text) or MEDIA_FILE_NAME.search(text) is not None)
-        for text in texts
-    )
-    return not texts or 2 * others < len(texts) or any(map(_TIMES.fullmatch, texts))
+    def select_header(self, header: Sequence[str]) -> list[int]:
+        """Prepare for rows with this header, and return the indices of the cells to be read."""
+        self._seen |= dict.fromkeys(header)
+        self._selected = [
+            (columns, [header.index(name) if name in header else -1 for name in columns.names])
+            for columns in self._list_columns(header)
+        ]
+        return [index for _, indices in self._selected for index in indices]
 
+    def read(self, row: Sequence[Any]) -> tuple[list[TimeRange], str] | None:
+        """Return a row's ranges, if it has any, and why they cannot be read."""
+        problem = ""
+        for columns, indices in self._selected:
+            cells = [row[index] for index in indices]
+            is_time = columns in self._certain or columns.may_hold_times(cells)
+            ranges = columns.parse(cells) if is_time else []
+            if ranges == [UNREADABLE]:
+                problem = problem or columns.describe_problem(cells)
+            elif ranges:
+                return ranges, ""
+        return ([UNREADABLE], problem) if problem else None
 
-def _holds_ranges(texts: Sequence[str]) -> bool:
-    """Return True if most of the cells with times have a start and an end."""
-    texts = [text for text in texts if not re.match(r"\d+([-.])\d+\1", text)]  # dates
-    counts = []
-    for text in filter(_TIMES.fullmatch, texts):
-        count = len(_TIME.findall(text))
-        counts.append(count + 1 if text.endswith("-") else count)  # `20-` has an open end
-    if not counts:
-        return 2 * sum(bool(_WORDY_RANGE.fullmatch(text)) for text in texts) > len(texts)
-    return 2 * sum(count % 2 == 0 for count in counts) > len(counts)
-
-
-def _is_range_column(columns: Cells, name: str) -> bool:
-    """Return True if a column holds ranges. If its name suggests one time, `2,5` means 2.5."""
-    texts = _list_filled_cells(columns, name)
-    if name == "ts" or (_START.search(name) and not _END.search(name)):
-        texts = [*filterfalse(_is_date_or_decimal, texts)]
-    return _holds_ranges(texts)
-
-
-def _find_duration(table: str, columns: Cells, starts: Sequence[str]) -> TimeColumns | None:
-    """Combine a start column with a duration. Raises AmbiguityError if their units may differ."""
-    durations = [*filter(_DURATION_NAME.fullmatch, columns)]
-    starts = [
-        name
-        for name in starts
-        if (texts := _list_filled_cells(columns, name)) and _may_hold_times(texts)
-    ]
-    if not starts or not durations or any(map(_END.search, filter(TIME_NAME.fullmatch, columns))):
-        return None
-    for start, duration in product(starts, durations):
-        if get_unit(start) == get_unit(duration):
-            return TimeColumns((start, duration), has_duration=True)
-    raise AmbiguityError(
-        f"{table}: `{starts[0]}` and `{durations[0]}` may have different units. If the units are "
-        f"equal, rename `{durations[0]}` to `duration_{get_unit(starts[0])}`. Otherwise, add the "
-        "columns `start_time` and `end_time` in seconds."
-    )
-
-
-def _check_for_unpaired_ends(table: str, columns: Cells, starts: Iterable[str]) -> None:
-    """Raise AmbiguityError for a start and an end column whose names do not match."""
-    ends = [
-        name
-        for name in filter(_END.search, filter(TIME_NAME.fullmatch, columns))
-        if any(map(_TIMES.fullmatch, _list_filled_cells(columns, name)))
-    ]
-    for start, end in product(starts, ends):
-        if start != end:
+    def check_declared_names(self, table: str) -> None:
+        """Raise AmbiguityError if no row so far had one of the declared columns."""
+        if self._declared and (unknown := [name for name in self.names if name not in self._seen]):
             raise AmbiguityError(
-                f"{table}: `{start}` and `{end}` may or may not form a time range. If they do, "
-                f"rename `{end}` to `{_START.sub('end', start)}` and give both the same unit. "
-                f"{suggest_ignoring(start)}"
+                f"{table} has no `{unknown[0]}` column, which `time_columns` names. Found these "
+                f"columns: {', '.join(self._seen):.500}"
             )
-
-
-def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeColumns | None:
-    """Find the columns of time ranges, even if their times cannot be read.
-
-    Raises AmbiguityError if a video's rows have different times that do not form ranges, if a start
-    and an end column do not match, or if the unit of a duration is unclear.
-    """
-    videos = list_videos_of_rows(columns, path)
-    columns = {name: columns[name] for name in columns if not name.startswith(IGNORED_PREFIX)}
-    names = sorted(filter(_TIME_COLUMN.search, columns), key=lambda name: "frame" in name)
-    times = [
-        name for name in names if any(map(_TIMES.fullmatch, _list_filled_cells(columns, name)))
-    ]
-    certain = sorted(filter(TIME_NAME.fullmatch, names), key=lambda name: name not in times)
-    starts = [*filter(_START.search, certain)]
-    pairs = [
-        (start, end)
-        for start in starts
-        for end in (_START.sub(word, start) for word in ("end", "stop"))
-        if end in columns and _may_hold_times(_list_filled_cells(columns, start, end))
-    ]
-    singles = [(name,) for name in certain if _is_range_column(columns, name)]
-    choices: list[tuple[str, ...]] = [*pairs, *singles]
-    if filled := [choice for choice in choices if _list_filled_cells(columns, *choice)]:
-        return TimeColumns(min(filled, key=lambda choice: choice[0] not in times))
-    if found := _find_duration(table, columns, starts):
-        return found
-    if "ts" in columns:  # as in TVR, whereas other tables store a Unix time under this name
-        if _is_range_column(columns, "ts"):
-            return TimeColumns(("ts",))
-        times.append("ts")
-    _check_for_unpaired_ends(table, columns, [name for name in starts if name in times])
-    for name in times:
-        cells = zip(videos, map(format_path, columns[name]), strict=False)
-        rows = {
-            (video, text)
-            for video, text in cells
-            if any(video) and _TIMES.fullmatch(text) and not _starts_with_date(text)
-        }
-        if len(rows) > len({video for video, _ in rows}):
-            raise AmbiguityError(
-                f"{table}: The rows of a video have different times in `{name}`, but no clear "
-                "start and end. Add the columns `start_time` and `end_time` in seconds. "
-                f"{suggest_ignoring(name)}"
-            )
-    # Only the first rows were sampled, so later rows may have times.
-    empty = [pair for pair in pairs if not any(map(format_path, columns[pair[0]]))]
-    return TimeColumns(empty[0]) if empty else None

@@ -30,6 +30,13 @@ class TimeRange(NamedTuple):
     """Whether `start` and `end` count frames instead of seconds."""
     is_uncut: bool = False
     """Whether the video has other ranges too. Otherwise, it may already be cut to this one."""
+    is_declared: bool = False
+    """Whether `time_columns` gave the range. A cut video must then be as long as the range."""
+
+    @property
+    def stored(self) -> tuple[float, ...]:
+        """The fields that caches and shards record, with `is_declared` only if it has an effect."""
+        return self[:] if self.is_declared and not self.is_uncut else self[:4]
 
     def locate(self, total: int, rate: Fraction) -> range:
         """Return the frames that the range covers in a video of `total` frames at `rate` fps.
@@ -41,8 +48,9 @@ class TimeRange(NamedTuple):
         start, end = self.start * scale, self.end * scale
         if not self.is_uncut and start <= end:
             # A cut clip is as long as its range, whereas a source video reaches the range's end.
-            misfit = max(end - total if end < math.inf else 0, _RANGE_TOLERANCE * rate)
-            if start >= total or not end or abs(total - (end - start)) <= misfit:
+            misfit = end - total if end < math.inf and not self.is_declared else 0
+            is_as_long = abs(total - (end - start)) <= max(misfit, _RANGE_TOLERANCE * rate)
+            if is_as_long or (not self.is_declared and (start >= total or not end)):
                 return range(total)
         if frames := range(*(math.ceil(min(time, total) - 1e-3) for time in (start, end))):
             return frames

@@ -121,6 +121,9 @@ class FileDatasetConfig(StoredDatasetConfig):
     split_videos: bool | None = None
     """Split videos longer than two clips, so that each epoch covers them whole. Default: true for
     `folder`, false for `webvid`."""
+    time_columns: str | None = None
+    """Columns with each row's time range: `START,END:UNIT`, `START+LENGTH:UNIT` or `RANGES:UNIT`,
+    in `s`, `ms`, `us` or `frames`. `none` uses whole videos. Default: columns with known names."""
 
 
 def _check_caption(caption: str) -> str:

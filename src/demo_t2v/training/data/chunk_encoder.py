@@ -81,10 +81,8 @@ class ChunkEncoder:
                 yield _hash_clip(clip, row, segment), clip
                 continue
             clip = source.add_captions(np.empty(0, np.uint8), row, seed, ())
-            time_range = source.get_time_range(row) or ()
-            key = _hash_clip(
-                clip, row, segment, hash_video(clip.key), _SEGMENT_VERSION, *time_range
-            )
+            times = source.get_stored_range(row) or ()
+            key = _hash_clip(clip, row, segment, hash_video(clip.key), _SEGMENT_VERSION, *times)
             if all(key in feature for feature in self._features.values()):
                 source.bad.record_attempt(source.get_clip_name(row))
             else:

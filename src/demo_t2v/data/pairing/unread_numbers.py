@@ -1,0 +1,194 @@
+"""Ask for `time_columns` if a row has no time range, but has numbers that could be one.
+
+The numbers are not interpreted, so a column that is missing from the exemptions costs a question.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from fractions import Fraction
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from demo_t2v.core.errors import VideoError
+from demo_t2v.core.messages import quote_value, truncate_text
+from demo_t2v.core.shell import join_command
+from demo_t2v.data.pairing import time_ranges as times
+from demo_t2v.data.pairing.columns import format_path
+from demo_t2v.data.pairing.pairs import QUOTED, AmbiguityError, UnreadNumbers
+from demo_t2v.data.video.paths import find_video
+from demo_t2v.data.video.sampling import TimeRange
+
+_OPENVID: Final = {"aesthetic_score", "temporal_consistency_score", "frame", "seconds"}
+_EXEMPT_NAME: Final = re.compile(
+    r"^ignored_|(^|_)(hw|wh|dims?|ratio)$|size|resolution|shape|aspect"
+)
+_TEXT_NAME: Final = re.compile(r"(cap|caption|prompt|description|sentence|text|title|^name)s?$")
+_OTHER_NAME: Final = re.compile(
+    r"(?!(.*_)?(start|begin|end|stop|from|to|first|last|frame_id|(in|out)_(frame|point)))"
+    r"(.*(score|rating|fps|rate|width|height|date|year|seed|(?<!m)ids?|key|hash|url|label|class"
+    r"|category|quality|bytes)|score_.*|page_(idx|dir)|index|unnamed:_0|aes|flow|motion|[hw])"
+)
+"""Matches the name of a column whose single values are not times."""
+_SECOND_NAME: Final = re.compile(r"end|stop|last|dur|len|num_|(^|_)(to|out)(_|$)")
+_LIKELY_NAME: Final = re.compile(rf"start|begin|from|first|^in|set$|time|{_SECOND_NAME.pattern}")
+_ONE_TIME: Final = re.compile(r"-?\d*(:[0-5]\d){0,2}([.,]\d+)?\s*m?s?|PT[\d.HMS]+")
+_UNIT_WORD: Final = r"(?:to|sec(?:ond)?s?|min(?:ute)?s?|frames?|[mu]?s|[hmfe\u79d2\u5206])"
+_NOT_PROSE: Final = re.compile(
+    rf"(pt|[ft]|frame)?(\d+{_UNIT_WORD}?)++|{_UNIT_WORD}|start|begin|end|stop|from|time|np|t|and"
+    r"|(float|int)\d\d"
+)
+_NUMBER: Final = re.compile(r"\d+(?:\.\d+)?")
+_MAX_SHORT_SECONDS: Final = 5
+_MAX_OPENED_VIDEOS: Final = 200
+_MAX_KEPT_ROWS: Final = 10_000
+_Measure = Callable[[Path], tuple[float, int, Fraction]]
+"""Returns a file's aspect ratio, frame count and frame rate, which is 0 for an image."""
+
+
+def select_unread_columns(header: Sequence[str], path: Sequence[str]) -> dict[int, str]:
+    """Return the columns that may hold times, by index."""
+    if "model_hash" in header:  # a manifest of `generate`
+        return {}
+    unnamed_index = () if "2" in header else ("1",)  # as pandas writes it
+    exempt = {*path, *unnamed_index, *(_OPENVID if {*header} >= _OPENVID else ())}
+    return {i: n for i, n in enumerate(header) if n not in exempt and not _EXEMPT_NAME.search(n)}
+
+
+@cache
+def _get_role(name: str) -> str:
+    start = re.sub(r"(start|begin)_?(idx|index)|onset|offset", "start", name)
+    if times.START.search(start) and times.is_time_name(start):
+        return "start"
+    if _TEXT_NAME.search(name):
+        return "text"
+    if times.LENGTH_NAME.fullmatch(name):
+        return "length"
+    if _OTHER_NAME.fullmatch(name):
+        return "other"
+    return "time" if times.TIME_COLUMN.search(name) else ""
+
+
+def find_unread_numbers(
+    where: str, cells: Sequence[Any], columns: dict[int, str], caption: int
+) -> UnreadNumbers | None:
+    """Return a row's numbers if there are several, or if one is named like a time."""
+    found, numbers, time, has_only_lengths = {}, [], "", True
+    for index, name in columns.items():
+        role, text = "text" if index == caption else _get_role(name), format_path(cells[index])
+        if (role == "text" and "{" not in text[:2]) or (role == "other" and text[:1] not in "[({"):
+            continue
+        if values := [*_iter_numbers(text, name)]:
+            found[name], is_one_time = text, bool(_ONE_TIME.fullmatch(text))
+            numbers += values[-1:] if is_one_time and role in ("start", "length") else values
+            has_only_lengths &= role == "length" and is_one_time
+            if role in ("start", "time") and _get_role(time) != "start" and is_one_time:
+                time = name
+    if len(numbers) < 2 or has_only_lengths:
+        numbers = []
+    return UnreadNumbers(where, found, (*sorted(numbers),), time) if numbers or time else None
+
+
+def _iter_numbers(text: str, name: str) -> Iterator[float]:
+    """Yield the numbers of a cell, except for those in keys, dates, paths and prose."""
+    parts = [text]
+    if text[:1] in "[({":
+        text = re.sub(rf"({QUOTED.pattern})(\s*:)?", lambda m: "" if m[2] else m[1], text)
+        parts = [QUOTED.sub("", text), *QUOTED.findall(text)]
+    for part in (part[:200].lower() for part in parts):
+        if not (numbers := _NUMBER.findall(part)) or re.search(r"://|\.[a-z]\w{2,3}\W?$", part):
+            continue
+        words = {word for word in re.findall(r"[^\W_]+", part) if not _NOT_PROSE.fullmatch(word)}
+        count = len(numbers) - sum(len(_NUMBER.findall(word)) for word in words)
+        if len(words) < count and (times.OTHER_UNIT.search(name) or not times.DATE.match(part)):
+            yield from map(float, numbers)
+
+
+class UnreadNumberCheck:
+    """Samples rows in one pass, and then opens a few of their videos."""
+
+    def __init__(self) -> None:
+        self._first: dict[int, tuple[int, int]] = {}  # only hashes, because there may be millions
+        self._rows: list[tuple[str, UnreadNumbers, bool]] = []
+        """Each row with its video, and whether it differs from that video's first row."""
+        self._step, self._random = 1, random.Random(0)  # the same on every rank
+        self._problem: tuple[str, UnreadNumbers] | None = None
+
+    def add(self, key: str, row: UnreadNumbers) -> None:
+        """Note a row of the video `key`."""
+        hashes = hash(row.numbers), hash(row.cells.get(row.time))
+        first = self._first.setdefault(hash(key), hashes)
+        if row.time and first[1] != hashes[1]:
+            self._problem = self._problem or (f"The rows of {key} have different times", row)
+        is_new = first is hashes or first != hashes
+        if is_new and self._random.random() * self._step < 1 and (row.numbers or _parse_start(row)):
+            self._rows.append((key, row, first != hashes))
+        if len(self._rows) > _MAX_KEPT_ROWS:
+            self._rows, self._step = self._rows[::2], 2 * self._step
+
+    def ask(self, folder: Path, measure: _Measure, has_ranges: bool) -> None:
+        """Raise AmbiguityError if a row needs an answer. Other rows may have ranges."""
+        if problem := self._problem or self._check_videos(folder, measure):
+            raise _make_question(*problem, has_ranges)
+
+    def _check_videos(self, folder: Path, measure: _Measure) -> tuple[str, UnreadNumbers] | None:
+        keys = dict.fromkeys(key for key, *_ in self._rows)
+        files = [(key, file) for key in keys if (file := find_video(folder, key)).exists()]
+        if not files and self._step > 1:  # other rows may still have videos
+            return "The sampled videos are missing", self._rows[0][1]
+        videos = {}
+        for index in np.linspace(0, len(files) - 1, min(len(files), _MAX_OPENED_VIDEOS), dtype=int):
+            with suppress(VideoError, OSError):  # training reports unusable videos
+                videos[files[index][0]] = measure(files[index][1])
+        inside, starts = [], 0
+        for key, row, differs in (entry for entry in self._rows if entry[0] in videos):
+            _, frames, rate = videos[key]
+            seconds = float(frames / rate) if rate else 0
+            if row.numbers and seconds > _MAX_SHORT_SECONDS:
+                return f"{key} lasts {seconds:.1f} s", row
+            # Two of the numbers must fit. An end is often rounded up.
+            if differs and row.numbers and max(row.numbers[0], row.numbers[1] - 1) < seconds:
+                return f"The rows of {key} have different numbers", row
+            if start := _parse_start(row):
+                starts += 1
+                if start.start < (frames if start.in_frames else seconds):
+                    inside.append((f"The row has a start that lies inside {key}", row))
+        # Clips that are already cut have the starts of their sources, of which many lie outside.
+        return inside[0] if inside and len(inside) >= 0.9 * starts else None
+
+
+def _parse_start(row: UnreadNumbers) -> TimeRange | None:
+    """Return a row's start, unless it is frame 1 or about 0, as ffprobe reports for whole files."""
+    if _get_role(row.time) != "start":
+        return None
+    found = times.TimeColumns((), times.get_unit(row.time)).parse([row.cells[row.time], ""])
+    return next((each for each in found if each.start > (1 if each.in_frames else 0.1)), None)
+
+
+def _make_question(reason: str, row: UnreadNumbers, has_ranges: bool) -> AmbiguityError:
+    """Build the error that shows a row's numbers and the possible answers."""
+    cells = ", ".join(f"`{n}` is {quote_value(truncate_text(t, 40))}" for n, t in row.cells.items())
+    names = sorted(row.cells, key=lambda n: (_get_role(n) == "other", not _LIKELY_NAME.search(n)))
+    singles = [name for name in names if _ONE_TIME.fullmatch(row.cells[name])]
+    options = [f"{name}:{times.get_unit(name)}" for name in names if name not in singles]
+    if len(singles) > 1:
+        start, end = sorted(singles[:2], key=lambda name: bool(_SECOND_NAME.search(name)))
+        sign = "+" if _get_role(end) == "length" else ","
+        options.insert(0, f"{start}{sign}{end}:{times.get_unit(start)}")
+    elif singles and ":" in row.cells[singles[0]] and _get_role(singles[0]) != "start":  # `0:40`
+        options.append(f"{singles[0]}:{times.get_unit(singles[0])}")
+    flags = [f"`{join_command(['--time-columns', o])}`" for o in options[:3] or ["START,END:s"]]
+    # `none` would also drop the ranges of the other rows.
+    whole = "prefix these columns with `ignored_`" if has_ranges else "pass `--time-columns none`"
+    return AmbiguityError(
+        f"{row.where}: {reason}, and these cells may hold a time range: {cells:.400}.",
+        remedy=f"To train on time ranges, pass {' or '.join(flags)} (units: "
+        f"{', '.join(times.UNITS)}). To use whole videos, or to continue a run that has trained on "
+        f"this table, {whole}. In a config, set the dataset's `time_columns`.",
+    )

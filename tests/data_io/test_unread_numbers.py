@@ -1,0 +1,352 @@
+"""A table whose numbers could be time ranges asks for `time_columns`."""
+
+import csv
+import json
+import re
+import shlex
+from fractions import Fraction
+from unittest.mock import Mock
+
+import pytest
+
+from demo_t2v.core.errors import ClipError
+from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.pairing import pair_videos, unread_numbers
+from demo_t2v.data.pairing.pairs import UnreadNumbers
+from helpers.in_process import run
+from helpers.numbered_videos import write_numbered
+from helpers.program import assert_one_line
+
+URL = "https://example.org/v/12/34.mp4"
+CLOCK = "0:00:08.000", "0:00:12.000"
+WHOLE, READ = "whole", "read"
+DATASETS = {  # each header with invented cells, whose range is 8 to 12 s, and the outcome or answer
+    "WebVid": (
+        "videoid,name,page_idx,page_dir,duration,contentUrl",
+        ["long", "a boat", 277, "027701_027750", "PT00H00M20S", URL],
+        WHOLE,
+    ),
+    "WebVid on the Hub": (
+        "videoid,contentUrl,duration,page_dir,name",
+        ["long", URL, "PT00H00M20S", "027701_027750", "a boat"],
+        WHOLE,
+    ),
+    "OpenVid": (
+        "video,caption,aesthetic score,motion score,temporal consistency score,camera motion,frame,"
+        "fps,seconds",
+        ["long.mp4", "a boat", 5.4, 3.1, 0.99, "static", 40, 2, 20.0],
+        WHOLE,
+    ),
+    "MSR-VTT": ("caption,video_id,sen_id", ["a boat", "long", 7], WHOLE),
+    "MSR-VTT 1k-A": ("key,vid_key,video_id,sentence", ["ret3", "msr12", "long", "a boat"], WHOLE),
+    "VATEX": ("videoID,enCap,chCap", ["long", ["a boat"], ["2个人数1，2，3"]], WHOLE),  # noqa: RUF001
+    "Open-Sora": (
+        "path,text,num_frames,height,width,aspect_ratio,resolution,fps",
+        ["long.mp4", "a boat", 40, 16, 16, 1.0, 256, 2.0],
+        WHOLE,
+    ),
+    "AudioCaps": ("audiocap_id,youtube_id,start_time,caption", [91, "long", 130, "a boat"], WHOLE),
+    "Panda-70M": (
+        "videoID,url,timestamp,caption,matching_score,desirable_filtering,shot_boundary_detection",
+        ["long", URL, [[*CLOCK]], ["a boat"], [0.47], ["desirable"], [[[*CLOCK]]]],
+        READ,
+    ),
+    "Koala-36M": (
+        "videoID,url,timestamp,caption,clarity_score,aesthetic_score,motion_score,"
+        "video_training_suitability_score",
+        ["long", URL, [*CLOCK], "a boat", 0.9, 4.5, 12.0, 3.3],
+        READ,
+    ),
+    "Kinetics": (
+        "label,youtube_id,time_start,time_end,split",
+        ["rowing", "long", 8, 12, "val"],
+        READ,
+    ),
+    "MSVD": (
+        "VideoID,Start,End,WorkerID,Source,AnnotationTime,Language,Description",
+        ["long", 8, 12, 55, "clean", 31, "English", "a boat"],
+        READ,
+    ),
+    "EPIC-KITCHENS-100": (
+        "narration_id,participant_id,video_id,narration_timestamp,start_timestamp,stop_timestamp,"
+        "start_frame,stop_frame,narration,verb,verb_class,noun,noun_class,all_nouns,all_noun_classes",
+        [
+            "P1_3",
+            "P1",
+            "long",
+            CLOCK[0],
+            *CLOCK,
+            16,
+            24,
+            "cut it",
+            "cut",
+            7,
+            "pie",
+            9,
+            ["pie"],
+            [9],
+        ],
+        READ,
+    ),
+    "ActivityNet Captions": (
+        "id,duration,timestamps,sentences",
+        ["long", 20, [[8, 12]], ["a boat"]],
+        READ,
+    ),
+    "TVR": (
+        "vid_name,duration,ts,desc,type,desc_id",
+        ["long", 20, [8, 12], "a boat", "v", 5],
+        READ,
+    ),
+    "WLASL": (
+        "gloss,bbox,fps,frame_end,frame_start,instance_id,signer_id,source,split,url,variation_id,"
+        "video_id",
+        ["a boat", [3, 4, 12, 16], 2, 24, 16, 0, 11, "web", "train", URL, 0, "long"],
+        READ,
+    ),
+    "Open-Sora-Plan 1.1": (
+        "path,frame_idx,cap",
+        ["long.mp4", "16:24", "a boat"],
+        "frame_idx:frames",
+    ),
+    "VideoCC": (
+        "Video URL,Start timestamp (microseconds),End timestamp(microseconds),Caption",
+        ["long", 8_000_000, 12_000_000, "a boat"],
+        "start_timestamp_(microseconds),end_timestamp(microseconds):us",
+    ),
+    "video2dataset": ("url,clips,caption", ["long.mp4", [[8, 12]], ["a boat"]], "clips:s"),
+    "CelebV-HQ": (
+        "ytb_id,duration,bbox,caption",
+        ["long", {"start_sec": 8, "end_sec": 12}, {"top": 0.1, "bottom": 0.8}, "a face"],
+        "duration:s",
+    ),
+    "QVHighlights": (
+        "qid,query,duration,vid,relevant_clip_ids,relevant_windows,saliency_scores",
+        [7, "a boat", 20, "long", [4, 5], [[8, 12]], [[2, 3, 4], [1, 2, 2]]],
+        "relevant_windows:s",
+    ),
+    "How2Sign": (
+        "VIDEO_ID,VIDEO_NAME,SENTENCE_ID,SENTENCE_NAME,START_REALIGNED,END_REALIGNED,SENTENCE",
+        ["long", "long-5-rgb_front", "long_3", "long_3-5-rgb_front", 8, 12, "a boat"],
+        "start_realigned,end_realigned:s",
+    ),
+    "Charades": (
+        "id,subject,scene,quality,relevance,verified,script,objects,descriptions,actions,length",
+        ["long", "HR43", "Hall", 6, 7, "Yes", "x", "cup", "a boat", "c092 8.0 12.0;c147 0 9", 20],
+        "none",
+    ),
+}
+CAPTION_COLUMNS = {"VATEX": "enCap", "EPIC-KITCHENS-100": "narration"}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """Videos at 2 fps: `long` lasts 20 s, `limit` 5 s and `short` 2 s."""
+    folder = tmp_path_factory.mktemp("videos")
+    for name, frames in (("long", 40), ("limit", 10), ("short", 4)):
+        write_numbered(folder / f"{name}.mp4", frames, 2, (16, 16))
+    return folder
+
+
+def write_table(file, header, rows):
+    """Write a CSV or JSON Lines file."""
+    with file.open("w", encoding="utf-8", newline="") as stream:
+        if file.suffix == ".csv":
+            csv.writer(stream).writerows([header, *rows])
+        else:
+            stream.writelines(
+                json.dumps(dict(zip(header, row, strict=True))) + "\n" for row in rows
+            )
+    return file
+
+
+def list_answers(error):
+    """Return the values of `--time-columns` that an error offers."""
+    return [shlex.split(flag)[1] for flag in re.findall(r"`(--time-columns .*?)`", str(error))]
+
+
+@pytest.fixture
+def open_rows(folder, tmp_path):
+    def open_table(columns, *rows, video="long", **options):
+        header = ["file", "caption", *columns.split(",")]
+        rows = [[f"{video}.mp4", f"a boat {'x' * n}", *row] for n, row in enumerate(rows)]
+        table = write_table(tmp_path / "table.csv", header, rows)
+        return VideoClips(table, folder, **options)
+
+    return open_table
+
+
+@pytest.mark.parametrize("extension", ["csv", "jsonl"])
+@pytest.mark.parametrize("name", DATASETS)
+def test_public_dataset_with_long_videos(folder, tmp_path, name, extension):
+    header, row, outcome = DATASETS[name]
+    table = write_table(tmp_path / f"table.{extension}", header.split(","), [row])
+    options = {"caption_column": CAPTION_COLUMNS.get(name)}
+    if outcome not in (WHOLE, READ):
+        with pytest.raises(ClipError) as error:
+            VideoClips(table, folder, **options)
+        assert outcome in (list_answers(error.value)[0], "none")
+        options["time_columns"] = outcome
+    frames = VideoClips(table, folder, **options).read_metadata(0).frames
+    assert frames == (40 if outcome in (WHOLE, "none") else 8)
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells", "answer"),
+    [
+        *((names, [8, 12], f"{names}:s") for names in ("a,b", "from_s,to_s", "start_time,end")),
+        ("take,to,from", [1, 12, 8], "from,to:s"),
+        ("start,take,length", [8, 1, 4], "start+length:s"),
+        ("length,offset", [4, 8], "offset+length:s"),
+        ("from,to", ["0:08", "0:12"], "from,to:s"),
+        ("first_frame,last_frame", [16, 24], "first_frame,last_frame:frames"),
+        ("from_frame_id,to_frame_id", [16, 24], "from_frame_id,to_frame_id:frames"),
+        ("start_us,end_us", [8 * 10**6, 12 * 10**6], "start_us,end_us:us"),
+        ("window_ms", [[8000, 12000]], "window_ms:ms"),
+        *(("span", [cell], "span:s") for cell in ("8:12", "08:12")),
+        *(("x", [cell], "x:s") for cell in ("8 to 12", "8s-12s", "(8, 12)", "8|12", ["8", "12"])),
+        ("key_frames", ["16-24"], "key_frames:frames"),
+    ],
+)
+def test_offered_answers_work(open_rows, columns, cells, answer):
+    with pytest.raises(ClipError, match=r"row 1.*long\.mp4 lasts 20\.0 s.*` is ") as error:
+        open_rows(columns, cells)
+    assert list_answers(error.value) == [answer, "none"]
+    assert open_rows(columns, cells, time_columns=answer).get_time_range(0)[:2] in {
+        (8, 12),
+        (16, 24),
+    }
+    assert not open_rows(columns, cells, time_columns="none").has_time_ranges
+    assert not open_rows(re.sub(r"(\w+)", r"ignored_\1", columns), cells).has_time_ranges
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells"),
+    [
+        *((f"start_time_{unit},end_time_{unit}", [1, 2]) for unit in ("min", "ticks", "(h)")),
+        ("start_micro_sec,end_micro_sec", [1_500_000_000, 1_600_000_000]),
+        ("start_time_ns,end_time_ns", [8 * 10**9, 12 * 10**9]),
+        ("a,b", [0, 20]),
+        ("a,duration", [0, 4]),
+        ("start_frame,duration", [0, 4]),
+        *(("timestamp", [cell]) for cell in ("0m2s-0m4s", "from 2 to 4", "2 sec - 4 sec")),
+        ("timestamp", ["[np.float64(2.0), np.float64(4.0)]"]),
+        *(("x", [cell]) for cell in ("start=8;end=12", "20000000-24000000", "walk 1-5; run 6-9")),
+        ("events", [[{"label": "a man walks to the old pier", "at": {"t": [8, 12]}}]]),
+        ("sentences", [[{"text": "a boat", "start": 8, "end": 12}]]),
+        ("score", [[8, 12]]),
+        ("duration", ["8-12"]),
+    ],
+)
+def test_two_numbers_in_any_form_ask(open_rows, columns, cells):
+    with pytest.raises(ClipError, match="--time-columns none"):
+        open_rows(columns, cells)
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells"),
+    [
+        ("notes,more", ["take 2 of 3", "2 dogs and 3 cats play"]),
+        ("tags", [["2 dogs", "take 3"]]),
+        ("clips", [3]),
+        ("clips", [["1.mp4", "parts/2/3.mp4"]]),
+        ("duration,num_frames,length", ["0:20", 40, 20]),
+        ("clip_id,width,height,fps,rating,seed", ["1-2", 16, 16, "30000/1001", "2,5", 1]),
+        ("aspect,frame_size,bucket", ["16:9", [480, 640], "480x640"]),
+        ("codec,quality,episode,sum", ["h264", "1080p", "s01e02", "3fa9c2d1e07b"]),
+        ("a,b,c,d", ["2024-05-01 10:00", "01.05.24", 1714557600, "20240501-100000"]),
+        ("timestamp", [[1714557600, 1714557610]]),
+        ("start,end", ["2024-05-01", "ongoing"]),
+        ("start,end", ["Paris", "Rome"]),
+        ("start_frame,end_frame", ["1.png", "2.png"]),
+        ("timezone_offset", [2]),
+        ("Unnamed: 0,duration", [3, 20]),
+        *(("start_time", [start]) for start in (0, 0.023, "N/A", "2:10")),
+        ("start_frame", [1]),
+    ],
+)
+def test_other_content_runs_whole(open_rows, columns, cells):
+    assert not open_rows(columns, cells, cells).has_time_ranges
+
+
+@pytest.mark.parametrize(
+    ("video", "columns", "rows", "reason"),
+    [
+        ("limit", "a,b", [[1, 3]], None),
+        ("limit", "a,b", [[1, 3], [1, 3]], None),
+        ("limit", "a,b", [[0, 5], [0, 2]], "different numbers"),
+        ("short", "annotator_age", [["18-24"], ["25-34"]], None),
+        ("short", "ratings", [[[3, 4]], [[4, 5]]], None),
+        ("short", "age_range,x", [["0-1", 900], ["1-2", 900]], "different numbers"),
+        ("gone", "a,b", [[8, 12]], None),
+        ("long", "annotator", [[1], [2]], None),
+        ("long", "start_time", [[8]], "start that lies inside"),
+        ("long", "start_idx", [[30]], "start that lies inside"),
+        ("short", "start_time,length", [["0:01", 1]], "start that lies inside"),
+        ("long", "start_time", [[30], [40]], "different times"),
+        ("long", "timestamp", [[0], [3]], "different times"),
+    ],
+)
+def test_question_depends_on_the_video(open_rows, video, columns, rows, reason):
+    if reason is None:
+        assert not open_rows(columns, *rows, video=video).has_time_ranges
+    else:
+        with pytest.raises(ClipError, match=reason):
+            open_rows(columns, *rows, video=video)
+
+
+def test_row_without_a_range_among_others_is_not_answered_with_none(open_rows):
+    rows = [8, 12, 1, 2], ["", "", 1, 2]
+    with pytest.raises(ClipError, match=r"row 2.*prefix these columns with `ignored_`"):
+        open_rows("start,end,x,y", *rows)
+    assert open_rows("start,end,ignored_x,ignored_y", *rows).has_time_ranges
+
+
+def test_manifest_and_index_of_pandas_do_not_ask(folder, tmp_path):
+    record = {"prompt": "a boat", "repeat": 1, "size": [16, 16], "file": "long.mp4", "seconds": 2.5}
+    record |= {"model_hash": "12", "settings": {"steps": 2, "frames": 40}, "version": 3}
+    manifest = write_table(tmp_path / "manifest.jsonl", [*record], [record.values()])
+    indexed = write_table(
+        tmp_path / "a.csv", ["", "file", "text", "length"], [[3, "long", "a", 20]]
+    )
+    assert [len(VideoClips(table, folder)) for table in (manifest, indexed)] == [1, 1]
+
+
+def test_copies_of_a_table_in_two_formats_count_as_one(tmp_path):
+    (tmp_path / "a.mp4").touch()
+    for extension in ("csv", "jsonl"):
+        write_table(tmp_path / f"t.{extension}", ["file", "text", "x"], [["a.mp4", "a", [1, 2]]])
+    assert len([*pair_videos(tmp_path).pairs]) == 1
+
+
+@pytest.mark.parametrize(
+    "long", [range(0), range(5900, 6000), range(3000, 3200), range(1, 6000, 2)]
+)
+def test_at_most_200_videos_from_the_whole_table_are_opened(tmp_path, monkeypatch, long):
+    monkeypatch.setattr(unread_numbers, "_MAX_KEPT_ROWS", 1000)
+    monkeypatch.setattr(unread_numbers, "find_video", lambda _, key: Mock(number=int(key)))
+    measure = Mock(side_effect=lambda file: (1, 20 if file.number in long else 2, Fraction(1)))
+    check = unread_numbers.UnreadNumberCheck()
+    for number in range(6000):
+        check.add(str(number), UnreadNumbers("row", {"x": "8-12"}, (8, 12), ""))
+    if long:
+        with pytest.raises(ClipError, match="lasts 20"):
+            check.ask(tmp_path, measure, has_ranges=False)
+    else:
+        check.ask(tmp_path, measure, has_ranges=False)
+    assert measure.call_count == 200
+
+
+def test_long_table_asks_if_none_of_its_sampled_videos_exists(open_rows, monkeypatch):
+    monkeypatch.setattr(unread_numbers, "_MAX_KEPT_ROWS", 2)
+    with pytest.raises(ClipError, match="sampled videos are missing"):
+        open_rows("a,b", *([n, 12] for n in range(4)), video="gone")
+
+
+def test_shards_are_written_only_after_an_answer(folder, tmp_path):
+    write_table(tmp_path / "a.csv", ["file", "text", "a", "b"], [["long", "a boat", 8, 12]])
+    words = "data", "shards", "--csv", "a.csv", "--videos", folder, "--out", "out"
+    assert_one_line(run(tmp_path, *words), 2, "`a` is '8', `b` is '12'", "--time-columns a,b:s")
+    assert not (tmp_path / "out").exists()
+    assert "times in `a`, `b`" in run(tmp_path, *words, "--time-columns", "a,b:s").stderr
+    assert b"caption_time_range" in (tmp_path / "out/00000.tar").read_bytes()
