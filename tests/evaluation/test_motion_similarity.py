@@ -274,6 +274,13 @@ def test_clips_of_a_run_keep_their_time_ranges_and_omit_images_and_bad_files():
     assert measure([source(slide(-2, 4))], references).figure.value > 0.9
 
 
+def test_finished_run_is_not_asked_for_time_columns():
+    Path("clips").mkdir()
+    write_video(slide(1, 12), Path("clips/a.mp4"), 2)
+    Path("clips/metadata.csv").write_text("file_name,caption,x,y\na.mp4,left,2,3")
+    assert len(find_run_references(record_run(FOLDER)).clips) == 1
+
+
 def test_run_from_scratch_uses_its_decoded_clips():
     write_clips("videos", slide(1, 8), slide(1, 8, seed=1))
     decode_videos(VideoClips("videos", "videos", frames=4, fps=4, resolution=32), Path("clips"))

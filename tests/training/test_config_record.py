@@ -129,6 +129,13 @@ def test_moved_folders_and_neutral_keys_give_no_warning(start, monkeypatch, move
     assert start(4, *moved, "train_dataset.folder=other")
 
 
+def test_time_columns_are_a_change_unless_they_are_none(start):
+    start(0)
+    assert not start(2, "train_dataset.time_columns=none")
+    (warning,) = start(4, "train_dataset.time_columns=a,b:s")
+    assert warning == 'train_dataset.time_columns "none" -> "a,b:s"'
+
+
 def test_run_without_a_record_gets_one(start):
     assert not start(2)
     assert "num_workers" not in load(AnyTrainConfig, RECORD).model_fields_set

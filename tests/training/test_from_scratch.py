@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -16,10 +17,11 @@ from diffusers import DiffusionPipeline
 from PIL import Image
 
 from demo_t2v.config import load
-from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
+from demo_t2v.data.pairing.unread_numbers import UnreadNumberCheck
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
@@ -104,6 +106,22 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     assert_one_line(in_process.run(tmp_path, *words, "resolution=32"), 2, "without resolution=32")
     lora = in_process.run(tmp_path, "train", "--clips", clips, "--name", "mine")
     assert_one_line(lora, 2, "was started with --from-scratch")
+
+
+@pytest.mark.slow
+def test_an_unfinished_run_accepts_and_remembers_time_columns(tmp_path: Path) -> None:
+    clips, run = tmp_path / "clips", tmp_path / "run"
+    clips.mkdir()
+    write_ramp(clips / "a.mp4", 48, 8)
+    (clips / "metadata.csv").write_text("file,a,b,caption\na.mp4,1,3,a light")
+    with patch.object(UnreadNumberCheck, "ask"):  # as an earlier release started the run
+        prepare_from_scratch(clips, run, overrides=SHORT)
+    with pytest.raises(ClipError, match="--time-columns none"):
+        prepare_from_scratch(clips, run)
+    for option, frames in (("none", 48), ("a,b:s", 16), ("none", 48)):
+        prepare_from_scratch(clips, run, overrides=[f"train_dataset.time_columns={option}"])
+        prepare_from_scratch(clips, run)
+        assert sum(segment.length for segment in read_index(run / "clips")[1]) == frames
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ from demo_t2v.data.clips.decoded import DecodedClips
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import Frames, read_clip, read_frame_size
 from demo_t2v.data.folder import get_media_type
+from demo_t2v.data.pairing import AmbiguityError
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.evaluation.motion_references import (
     CHANGED_RUN_CLIPS,
@@ -133,7 +134,12 @@ def _open_dataset(
     if isinstance(dataset, DecodedDatasetConfig):
         decoded = DecodedClips(dataset.folder, sampling)
         return len(decoded), lambda index: decoded.clip(index, seed=0).frames
-    videos = list_videos(dataset)
+    try:
+        videos = list_videos(dataset)
+    except AmbiguityError:  # a run that was not asked has trained on whole videos
+        videos = list_videos(
+            dataset.model_copy(update={"time_columns": dataset.time_columns or "none"})
+        )
     return len(videos), partial(_read_row, videos, sampling, dataset.aspect_ratio_buckets)
 
 

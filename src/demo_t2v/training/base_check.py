@@ -82,7 +82,7 @@ def _format_train_command(
     """Format a command that starts a separate run on the same clips and captions."""
     name = re.sub(r"[^\w-]+", "-", f"{config.log_dir.name}-{suffix}", flags=re.ASCII).lstrip("-_")
     command = ["demo-t2v", "train", "--clips", str(clips), *options, "--name", name]
-    for key in ("caption", "captions", "path_column", "caption_column"):
+    for key in ("caption", "captions", "path_column", "caption_column", "time_columns"):
         if value := getattr(config.datasets[0], key, None):
             command += [f"--{key.replace('_', '-')}", str(value)]
     return join_command(command)

@@ -185,6 +185,8 @@ def _is_equivalent(key: str, old: TrainedSettings, new: TrainedSettings) -> bool
         return fingerprints[0] == fingerprints[1]
     if before == after:
         return True
+    if key.endswith(".time_columns"):  # the dataset's hashes tell whether `none` drops ranges
+        return {before, after} == {None, "none"}
     if key == "num_steps":
         return isinstance(before, int) and new.values[key] > before
     if key == "latents":  # any cache fixes the clips of the first epoch
