@@ -143,6 +143,8 @@ def test_row_with_an_impossible_range_is_a_bad_clip(open_table, times):
         ("start;duration", "2;PT2S"),
         ("start_ms;end_ms", "2,000;4,000"),
         ("start_frame;end_frame", "0:02;0:30"),
+        *(("timestamp", cell) for cell in ("0m2s-0m4s", "00:00:02:00-00:00:04:00", "from 2 to 4")),
+        *(("cut", cell) for cell in ("[-8, 30]", "[8 -30]", "{'start': 8, 'end': 30}")),
     ],
 )
 def test_only_range_of_a_video_is_not_ignored_if_unreadable(open_table, columns, cells, default):

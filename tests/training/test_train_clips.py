@@ -363,4 +363,4 @@ def test_run_starts_after_an_answer_and_remembers_it(flat_folder: Path, tmp_path
     assert done.returncode == 0, done.stderr
     encode = "data", "encode", "--config", "runs/clips.yaml"
     assert "(0 newly" in in_process.run(tmp_path, *encode).stderr
-    assert "(1 newly" in in_process.run(tmp_path, *encode, "--time-columns", "none").stderr
+    assert "(4 newly" in in_process.run(tmp_path, *encode, "--time-columns", "none").stderr

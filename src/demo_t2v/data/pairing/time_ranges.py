@@ -48,6 +48,7 @@ DATE: Final = re.compile(
 _TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
 _DASH: Final = r"(?:(?<![eE])-+>?|[\u2013\u2014~]|to)"
 _SEPARATOR: Final = re.compile(rf"""(?:[\s,;'"()\[\]>/|]|{_DASH})+""")
+_LIKE_A_RANGE: Final = re.compile(rf"(from)?\W*\d[^-]*{_DASH}[^-]*\d\D*|[\[{{](?=.*\d)[^,]*,[^,]*")
 _NEGATIVE: Final = re.compile(r"""(^|[,;(\['"])\s*-\d|^\[.*\s-\d""")
 _OPEN_END: Final = re.compile(r"""(^|(?<=[,;\s'"]))-1([.,]0*)?(?![\d.])""")
 _NEAR_ZERO: Final = re.compile(r"-0[.,][0-4]\d*")
@@ -148,14 +149,15 @@ class TimeColumns:
         name = self.names[0]
         is_one_time = name == "ts" or bool(START.search(name)) != bool(_END.search(name))
         is_decimal = is_one_time and re.fullmatch(r"[\d.]+,\d+", str(cells[0]))
-        return not is_decimal and self.parse(cells) not in ([], [UNREADABLE])
+        ranges = [] if is_decimal else self.parse(cells)
+        return bool(_LIKE_A_RANGE.fullmatch(str(cells[0])) if ranges == [UNREADABLE] else ranges)
 
 
 def get_unit(name: str) -> str:
     """Return the unit that a column's name implies."""
     if re.search("frame|idx|index|^cut$", name):  # `cut` as in Open-Sora-Plan
         return "frames"
-    if re.search(r"micro|(?<![a-z])us(ec)?(?![a-z])", name):
+    if re.search(r"micro|\u03bcs|(?<![a-z])us(ec)?(?![a-z])", name):
         return "us"
     return "ms" if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else "s"
 

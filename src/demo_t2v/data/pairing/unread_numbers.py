@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from fractions import Fraction
 from functools import cache
@@ -25,15 +25,16 @@ from demo_t2v.data.pairing.pairs import QUOTED, AmbiguityError, UnreadNumbers
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.sampling import TimeRange
 
-_OPENVID: Final = {"aesthetic_score", "temporal_consistency_score", "frame", "seconds"}
+_WEBVID: Final = {"videoid", "name", "page_idx", "page_dir", "duration", "contenturl"}
+_OPENVID: Final = {"aesthetic_score", "temporal_consistency_score", "frame", "fps", "seconds"}
 _EXEMPT_NAME: Final = re.compile(
     r"^ignored_|(^|_)(hw|wh|dims?|ratio)$|size|resolution|shape|aspect"
 )
 _TEXT_NAME: Final = re.compile(r"(cap|caption|prompt|description|sentence|text|title|^name)s?$")
 _OTHER_NAME: Final = re.compile(
-    r"(?!(.*_)?(start|begin|end|stop|from|to|first|last|frame_id|(in|out)_(frame|point)))"
+    r"(?!.*(start|begin|end|stop|frame_?id)|(.*_)?(from|to|first|last)(_|$))"
     r"(.*(score|rating|fps|rate|width|height|date|year|seed|(?<!m)ids?|key|hash|url|label|class"
-    r"|category|quality|bytes)|score_.*|page_(idx|dir)|index|unnamed:_0|aes|flow|motion|[hw])"
+    r"|category|quality|bytes)|score_.*|index|unnamed:_0|aes|flow|motion|[hw])"
 )
 """Matches the name of a column whose single values are not times."""
 _SECOND_NAME: Final = re.compile(r"end|stop|last|dur|len|num_|(^|_)(to|out)(_|$)")
@@ -44,10 +45,11 @@ _NOT_PROSE: Final = re.compile(
     rf"(pt|[ft]|frame)?(\d+{_UNIT_WORD}?)++|{_UNIT_WORD}|start|begin|end|stop|from|time|np|t|and"
     r"|(float|int)\d\d"
 )
+_KEY: Final = re.compile(r"\b[a-z]\w* *[=:] *(?=\d)")
 _NUMBER: Final = re.compile(r"\d+(?:\.\d+)?")
 _MAX_SHORT_SECONDS: Final = 5
 _MAX_OPENED_VIDEOS: Final = 200
-_MAX_KEPT_ROWS: Final = 10_000
+_MAX_KEPT_ROWS: Final = 5000
 _Measure = Callable[[Path], tuple[float, int, Fraction]]
 """Returns a file's aspect ratio, frame count and frame rate, which is 0 for an image."""
 
@@ -56,8 +58,8 @@ def select_unread_columns(header: Sequence[str], path: Sequence[str]) -> dict[in
     """Return the columns that may hold times, by index."""
     if "model_hash" in header:  # a manifest of `generate`
         return {}
-    unnamed_index = () if "2" in header else ("1",)  # as pandas writes it
-    exempt = {*path, *unnamed_index, *(_OPENVID if {*header} >= _OPENVID else ())}
+    exempt = {*path} if "2" in header else {*path, "1"}  # the unnamed index of pandas
+    exempt.update(*(known for known in (_WEBVID, _OPENVID) if len(known - {*header}) <= 1))
     return {i: n for i, n in enumerate(header) if n not in exempt and not _EXEMPT_NAME.search(n)}
 
 
@@ -84,7 +86,7 @@ def find_unread_numbers(
         role, text = "text" if index == caption else _get_role(name), format_path(cells[index])
         if (role == "text" and "{" not in text[:2]) or (role == "other" and text[:1] not in "[({"):
             continue
-        if values := [*_iter_numbers(text, name)]:
+        if values := _list_numbers(text, name):
             found[name], is_one_time = text, bool(_ONE_TIME.fullmatch(text))
             numbers += values[-1:] if is_one_time and role in ("start", "length") else values
             has_only_lengths &= role == "length" and is_one_time
@@ -95,19 +97,20 @@ def find_unread_numbers(
     return UnreadNumbers(where, found, (*sorted(numbers),), time) if numbers or time else None
 
 
-def _iter_numbers(text: str, name: str) -> Iterator[float]:
-    """Yield the numbers of a cell, except for those in keys, dates, paths and prose."""
-    parts = [text]
-    if text[:1] in "[({":
-        text = re.sub(rf"({QUOTED.pattern})(\s*:)?", lambda m: "" if m[2] else m[1], text)
-        parts = [QUOTED.sub("", text), *QUOTED.findall(text)]
-    for part in (part[:200].lower() for part in parts):
+def _list_numbers(text: str, name: str) -> list[float]:
+    """List the numbers of a cell, except for those in keys, dates, paths and prose."""
+    if len(text) < 10 and _NUMBER.fullmatch(text):  # fast path for millions of rows
+        return [float(text)]
+    found: list[float] = []
+    parts = [QUOTED.sub("", text), *QUOTED.findall(text)] if text[:1] in "[({" else [text]
+    for part in (_KEY.sub("", part[:200].lower()) for part in parts):
         if not (numbers := _NUMBER.findall(part)) or re.search(r"://|\.[a-z]\w{2,3}\W?$", part):
             continue
         words = {word for word in re.findall(r"[^\W_]+", part) if not _NOT_PROSE.fullmatch(word)}
         count = len(numbers) - sum(len(_NUMBER.findall(word)) for word in words)
         if len(words) < count and (times.OTHER_UNIT.search(name) or not times.DATE.match(part)):
-            yield from map(float, numbers)
+            found += map(float, numbers)
+    return found
 
 
 class UnreadNumberCheck:
@@ -146,14 +149,14 @@ class UnreadNumberCheck:
         for index in np.linspace(0, len(files) - 1, min(len(files), _MAX_OPENED_VIDEOS), dtype=int):
             with suppress(VideoError, OSError):  # training reports unusable videos
                 videos[files[index][0]] = measure(files[index][1])
-        inside, starts = [], 0
-        for key, row, differs in (entry for entry in self._rows if entry[0] in videos):
+        inside, starts, differing = [], 0, {key for key, _, differs in self._rows if differs}
+        for key, row, _ in (entry for entry in self._rows if entry[0] in videos):
             _, frames, rate = videos[key]
             seconds = float(frames / rate) if rate else 0
             if row.numbers and seconds > _MAX_SHORT_SECONDS:
                 return f"{key} lasts {seconds:.1f} s", row
-            # Two of the numbers must fit. An end is often rounded up.
-            if differs and row.numbers and max(row.numbers[0], row.numbers[1] - 1) < seconds:
+            fits = row.numbers and max(row.numbers[0], row.numbers[1] - 1) < seconds
+            if fits and key in differing:  # an end may be rounded up by a second
                 return f"The rows of {key} have different numbers", row
             if start := _parse_start(row):
                 starts += 1
@@ -190,5 +193,5 @@ def _make_question(reason: str, row: UnreadNumbers, has_ranges: bool) -> Ambigui
         f"{row.where}: {reason}, and these cells may hold a time range: {cells:.400}.",
         remedy=f"To train on time ranges, pass {' or '.join(flags)} (units: "
         f"{', '.join(times.UNITS)}). To use whole videos, or to continue a run that has trained on "
-        f"this table, {whole}. In a config, set the dataset's `time_columns`.",
+        f"this table, {whole}. If a config has several datasets, set this one's `time_columns`.",
     )
