@@ -30,7 +30,7 @@ TRY_LOCK = """
 import sys
 from pathlib import Path
 from demo_t2v.core.operating_system import try_lock
-with Path(sys.argv[1]).open("ab") as file:
+with Path(sys.argv[1]).open("r+b") as file:
     print(try_lock(file.fileno()))
 """
 

@@ -14,8 +14,16 @@ import pytest
 import torch
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.temporary_files import make_unique_suffix, remove_stale_temp_files
+from demo_t2v.core.folder_lock import lock_folder
+from demo_t2v.core.temporary_files import (
+    list_temporary_paths,
+    make_unique_suffix,
+    remove_replaced_files,
+    remove_stale_temp_files,
+)
+from demo_t2v.inference.planning import is_marker
 from demo_t2v.loaders.fingerprint import get_cache_root, get_cached_folder
+from demo_t2v.training.data.chunk_encoder import list_part_folders
 from demo_t2v.training.export import export_model
 from demo_t2v.training.recipe import runner
 from demo_t2v.weights.convert.exporter import write_torch_file
@@ -71,6 +79,41 @@ def test_output_folder_keeps_long_writes_and_weights_that_were_set_aside(tmp_pat
     kept = {leave_partial(tmp_path / "shards"), leave_partial(tmp_path / "unet", 25, suffix=".old")}
     remove_stale_temp_files(tmp_path)
     assert {*tmp_path.iterdir()} == kept
+
+
+def test_cleanup_keeps_the_hidden_files_of_other_tools(tmp_path: Path) -> None:
+    names = [".backup.partial", ".a.mp4.partial", ".a.my-own-notes.partial"]
+    names += [".a.my-own-notes.old.partial", ".notes.latents.parts", "a"]
+    for name in names:
+        (tmp_path / name).mkdir()
+        os.utime(tmp_path / name, (1e9, 1e9))
+    remove_stale_temp_files(tmp_path)
+    remove_replaced_files(tmp_path)
+    assert sorted(path.name for path in tmp_path.iterdir()) == sorted(names)
+    assert not list_temporary_paths(tmp_path, "a")
+    assert not list_part_folders(tmp_path)
+    assert not is_marker(".overwrite-notes")
+
+
+@pytest.mark.parametrize("content", [b"", b"1234\n"])
+def test_lock_file_of_another_tool_stays(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / ".lock").write_bytes(content)
+    with lock_folder(tmp_path, ""):
+        pass
+    assert (tmp_path / ".lock").read_bytes() == content
+
+
+def test_lock_file_of_a_killed_command_is_removed(tmp_path: Path) -> None:
+    code = (
+        "import os, pathlib, sys; from demo_t2v.core.folder_lock import lock_folder\n"
+        "with lock_folder(pathlib.Path(sys.argv[1]), ''): os._exit(0)"
+    )
+    command = [sys.executable, "-c", code, str(tmp_path)]
+    subprocess.run(command, env=ENVIRONMENT, check=True, timeout=TIMEOUT)
+    assert (tmp_path / ".lock").exists()
+    with lock_folder(tmp_path, ""):
+        pass
+    assert not [*tmp_path.iterdir()]
 
 
 def test_export_deletes_old_weights_only_after_replacing_them(tmp_path: Path) -> None:

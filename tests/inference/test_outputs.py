@@ -118,7 +118,7 @@ def test_corrupt_videos_are_missing(tmp_path: Path, format: str) -> None:  # noq
 
 def test_only_stale_temporary_files_are_removed(folder: FolderWriter) -> None:
     """Temporary files of other processes are kept until they are stale."""
-    theirs = folder.path / ".7-a-rocket-moves-up-quickly-0.mp4.partial"
+    theirs = folder.path / ".7-a-rocket-moves-up-quickly-0.mp4.0123456789ab.partial"
     theirs.write_bytes(b"half")
     folder.save(ROCKET, FRAMES)
     folder.prepare()

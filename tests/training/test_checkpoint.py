@@ -253,12 +253,15 @@ def test_export_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_keep_last_and_keep_every(tmp_path: Path) -> None:
-    """Partial checkpoints from an interrupted run are deleted too."""
+    """Partial checkpoints from an interrupted run are deleted too, but no other folder."""
     run_config = config(tmp_path, num_steps=12, keep_last=2, keep_every=4)
+    foreign = run_config.log_dir / "checkpoints/.backup.partial"
+    foreign.mkdir(parents=True)
     left = run_config.log_dir / "checkpoints/.00000008.partial"
     left.mkdir(parents=True)
     (left / "weights.safetensors").write_bytes(b"half")
     run(run_config)
+    foreign.rmdir()
     assert saved(run_config) == ["00000004", "00000008", "00000010", "00000012"]
 
 

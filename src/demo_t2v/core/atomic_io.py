@@ -187,7 +187,7 @@ def append_line(file: Path, line: bytes) -> None:
     lock = file.with_name(f".{file.name}.lock.partial")
     try:
         with (
-            file_lock(lambda token: _create_exclusive(lock, token), lock.read_bytes, lock.unlink),
+            file_lock(lambda token: create_exclusive(lock, token), lock.read_bytes, lock.unlink),
             file.open("a+b", buffering=0) as stream,
         ):
             if stream.seek(0, os.SEEK_END):
@@ -200,7 +200,7 @@ def append_line(file: Path, line: bytes) -> None:
         raise OSError(error.errno, error.strerror, str(file)) from None
 
 
-def _create_exclusive(file: Path, content: bytes) -> None:
+def create_exclusive(file: Path, content: bytes) -> None:
     """Create a file, or raise FileExistsError. The file may stay empty if the disk is full."""
     with file.open("xb", buffering=0) as stream, suppress(OSError):
         stream.write(content)

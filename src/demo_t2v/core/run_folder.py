@@ -118,6 +118,11 @@ class RunFolder:
         """List the checkpoints, latest first, including corrupt ones."""
         return [path for path in self.list_step_folders() if not contains_only_lora(path)]
 
+    def list_partial_checkpoints(self) -> list[Path]:
+        """List the temporary folders of checkpoints that were being saved or deleted."""
+        found = self.checkpoints.glob(".*.partial")
+        return [path for path in found if _STEP_NAME.fullmatch(path.stem[1:])]
+
     def list_backups(self) -> list[Path]:
         """List the `previous` folders, which hold earlier attempts and models."""
         patterns = ("previous-[0-9]*", f"{FINAL_FOLDER}-previous-[0-9]*")

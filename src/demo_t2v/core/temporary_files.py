@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import glob
 import hashlib
 import os
 import re
@@ -28,6 +29,9 @@ _MAX_NAME_LENGTH: Final = 100
 """Longest file name, in bytes, that is reused as part of a temporary file name. The limit leaves
 room for a suffix on encrypted file systems, which allow only 143 bytes per name.
 """
+_UNIQUE_NAME: Final = re.compile(r"\.(.+\.[0-9a-f]{12}(\.mode)?|[0-9a-f]{32})\.partial")
+"""A temporary name with a suffix from `make_unique_suffix`, or one that is a UUID."""
+_REPLACED_NAME: Final = re.compile(r"\.(.+)\.[0-9a-f]{12}\.old\.partial")
 
 
 def make_unique_suffix() -> str:
@@ -92,12 +96,20 @@ def get_idle_seconds(path: Path) -> float:
     return now - max(entry.lstat().st_mtime for entry in (path, *path.rglob("*")))
 
 
+def list_temporary_paths(folder: Path, name: str = "") -> list[Path]:
+    """List the uniquely named temporary paths in a folder, or only those of its entry `name`.
+
+    The list omits other tools' files, and replaced entries, which may be the only copy.
+    """
+    pattern = f".{glob.escape(name)}.{'?' * 12}.partial" if name else ".*.partial"
+    return [path for path in folder.glob(pattern) if _UNIQUE_NAME.fullmatch(path.name)]
+
+
 def remove_stale_temp_files(folder: Path) -> None:
     """Delete temporary files older than one day, which killed processes may have left behind."""
-    for partial in folder.glob(".*.partial"):
-        is_set_aside = partial.name.endswith(".old.partial")  # may be the only copy
+    for partial in list_temporary_paths(folder):
         with suppress(OSError):  # another process may be using it
-            if not is_set_aside and get_idle_seconds(partial) > 24 * 3600:
+            if get_idle_seconds(partial) > 24 * 3600:
                 remove_path(partial)
 
 
@@ -113,9 +125,8 @@ def remove_killed_write(partial: Path) -> None:
 
 def remove_replaced_files(folder: Path) -> None:
     """Delete the old entries that a killed `move_path` left in `folder`, if they were replaced."""
-    for old in folder.glob(".?*.????????????.old.partial"):
-        name = old.name[1:].rsplit(".", 3)[0]
-        if (folder / name).exists():
+    for old in folder.glob(".*.old.partial"):
+        if (match := _REPLACED_NAME.fullmatch(old.name)) and (folder / match[1]).exists():
             remove_if_possible(old)
 
 

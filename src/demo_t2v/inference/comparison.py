@@ -18,7 +18,7 @@ from demo_t2v.inference.column_plans import choose_ids, plan_column
 from demo_t2v.inference.effective_request import identify_videos
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.planning import MARKER_PREFIX, Plan
+from demo_t2v.inference.planning import Plan, is_marker
 from demo_t2v.inference.records import LORA_SCALING
 from demo_t2v.inference.request import Request, build_manifest_settings, resolve_request
 from demo_t2v.inference.routing import choose_model_for_requests, report_routing, route_request
@@ -156,7 +156,7 @@ class Comparison:
         """End any unfinished `--overwrite`, so that the next one replaces every video."""
         for work in self.workloads:
             for name in work.folder.list_files():
-                if name.startswith(MARKER_PREFIX):
+                if is_marker(name):
                     work.folder.set_marker(name, exists=False)
 
     def _copy_videos(self, moved: Sequence[dict[str, str]]) -> None:

@@ -18,6 +18,7 @@ Whatever is generated is the same as in an empty folder.
 from __future__ import annotations
 
 import json
+import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -46,7 +47,7 @@ from demo_t2v.inference.row_identity import list_row_ids, read_own_cells, read_u
 
 Action = Literal["keep", "generate", "overwrite"]
 """`overwrite` replaces the file without setting it aside, and is used only for `--out FILE`."""
-MARKER_PREFIX: Final = ".overwrite-"
+_MARKER_PREFIX: Final = ".overwrite-"
 
 
 @dataclass(frozen=True)
@@ -104,7 +105,7 @@ def plan_videos(
     files = folder.list_files()  # list before reading the manifest, as other runs may add videos
     records = {name: record for name, record in folder.read_records().items() if name in files}
     marker = ""
-    if overwrite or any(name.startswith(MARKER_PREFIX) for name in files):
+    if overwrite or any(map(is_marker, files)):
         marker = name_marker(request)
     is_resumed = marker in files
     is_intact = cache(lambda name: folder.hash_file(name) == records[name].get("sha256"))
@@ -154,7 +155,12 @@ def plan_videos(
 def name_marker(request: Request) -> str:
     """Return the name of the file that exists while a request's `--overwrite` is unfinished."""
     fields = [request.shared, [job.manifest_fields for job in request.jobs]]
-    return MARKER_PREFIX + compute_short_hash(json.dumps(fields, sort_keys=True))
+    return _MARKER_PREFIX + compute_short_hash(json.dumps(fields, sort_keys=True))
+
+
+def is_marker(name: str) -> bool:
+    """Return True for a file name from `name_marker`."""
+    return bool(re.fullmatch(re.escape(_MARKER_PREFIX) + "[0-9a-f]{16}", name))
 
 
 def find_stored_ids(request: Request, records: dict[str, VideoRecord]) -> dict[Job, str]:

@@ -111,7 +111,7 @@ class DiskSpaceChecker:
 def _list_unfinished_files(cache: Path) -> list[Path]:
     """List the temporary files next to the parts of a cache."""
     files: list[Path] = []
-    for folder in cache.glob(".*.parts"):
+    for folder in list_part_folders(cache):
         with suppress(FileNotFoundError):  # another process has finished the chunk
             files += folder.glob(".*")
     return files

@@ -256,6 +256,7 @@ def get_part_folder(file: Path) -> Path:
     return file.with_name(f".{file.stem}.parts")
 
 
-def list_part_folders(cache: Path, names: Iterable[str]) -> list[Path]:
-    """List the folders with unfinished work on the features `names`."""
-    return [folder for name in names for folder in cache.glob(f".*.{name}.parts")]
+def list_part_folders(cache: Path, names: Iterable[str] = ("*",)) -> list[Path]:
+    """List the folders with unfinished work on the features `names`, or on any feature."""
+    found = (folder for name in names for folder in cache.glob(f".*.{name}.parts"))
+    return [folder for folder in found if folder.name.split(".")[1].isdecimal()]

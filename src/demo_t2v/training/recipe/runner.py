@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import json
 import subprocess
 import sys
@@ -25,7 +24,7 @@ from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, choose_backup_folder
 from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
-from demo_t2v.core.temporary_files import remove_killed_write
+from demo_t2v.core.temporary_files import list_temporary_paths, remove_killed_write
 from demo_t2v.loaders.components import load_component
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
@@ -287,7 +286,7 @@ def assemble_models(recipe: Recipe, finished: Stage) -> None:
             vae = recipe.get_final_folder(model.vae) / "vae"
             pipeline.register_modules(vae=load_component(AutoencoderKL, vae, dtype=torch.float32))
         folder = recipe.out / name
-        for partial in folder.parent.glob(f".{glob.escape(folder.name)}.????????????.partial"):
+        for partial in list_temporary_paths(folder.parent, folder.name):
             remove_killed_write(partial)
         if folder.exists() and _has_weights_of(folder, pipeline):
             _update_defaults(folder / MODEL_INDEX, pipeline.config, SAMPLING_KEYS)
