@@ -242,6 +242,12 @@ def test_gradient_checkpointing_does_not_change_the_result(stages: Path) -> None
         ({"optimizer_args": {"lr": 1}}, "lr`.* adamw.* top-level"),
         ({"optimizer": "sgd", "optimizer_args": {"momentun": 1}}, "did you mean momentum"),
         ({"optimizer": "sgd", "optimizer_args": {"nesterov": True}}, "requires a momentum"),
+        ({"optimizer_args": {"differentiable": True}}, "Invalid `optimizer_args` for adamw"),
+        pytest.param(
+            {"optimizer_args": {"capturable": True}},
+            "Invalid `optimizer_args` for adamw",
+            marks=pytest.mark.skipif(torch.cuda.is_available(), reason="a GPU supports it"),
+        ),
         (
             {"optimizer": "muon", "optimizer_args": {"a": 1}},
             "muon` does not support `optimizer_args`",

@@ -6,7 +6,9 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
+from demo_t2v.core.run_folder import OPTIMIZER_STATE, RunFolder
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, make_optimizer
 from helpers.tiny_task import TinyTask, run
@@ -36,6 +38,28 @@ def test_optimizer_applies_its_keys(name: str) -> None:
     assert ignored == UNSUPPORTED.get(name, set())
 
 
+@pytest.mark.parametrize(
+    ("name", "arguments", "key"),
+    [
+        ("adamw", {"amsgrad": True}, "max_exp_avg_sq"),
+        ("adam", {"amsgrad": True, "fused": True}, "max_exp_avg_sq"),
+        ("rmsprop", {"momentum": 0.9}, "momentum_buffer"),
+        ("rmsprop", {"centered": True}, "grad_avg"),
+        ("sgd", {"momentum": 0.9}, "momentum_buffer"),
+    ],
+)
+def test_run_resumes_with_and_without_optional_state(
+    tmp_path: Path, name: str, arguments: dict[str, Any], key: str
+) -> None:
+    for step, used in ((2, {}), (4, arguments), (6, {})):
+        settings = config(tmp_path, optimizer=name, optimizer_args=used, num_steps=step)
+        assert not run(settings)[-1]["skipped"]
+        file = RunFolder(settings.log_dir).get_checkpoint(step) / OPTIMIZER_STATE
+        state = load_file(file) if file.exists() else {}
+        assert (f"0.bias.{key}" in state) == bool(used)
+        assert state.get("0.bias.step", step) == step
+
+
 def test_optimizers_with_an_l2_penalty_default_to_no_decay() -> None:
     undecayed = [name for name in NAMES if not config(Path(), optimizer=name).weight_decay]
     assert undecayed == ["adam", "adamax", "nadam", "radam", "rmsprop"]
@@ -57,7 +81,8 @@ def test_counters_are_restored_to_the_device_that_the_optimizer_needs(
 ) -> None:
     """The meta device stands in for a GPU."""
     task = TinyTask(config(Path(), optimizer=name, optimizer_args=arguments, weight_decay=0))
-    engine = make_engine(task, task.config)
+    with patch("demo_t2v.training.optimizers.is_cpu_training", return_value=False):
+        engine = make_engine(task, task.config)
     engine.wrap()
     weight = engine.parameters["0.bias"] = task.model[0].bias.to("meta")
     engine.load_optimizer({f"0.bias.{counter}": torch.tensor(2.0)})

@@ -11,6 +11,7 @@ import torch
 from diffusers.training_utils import EMAModel
 from torch import Tensor, nn
 
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.training.config import TrainConfig
@@ -30,6 +31,12 @@ ELEMENTWISE_OPTIMIZERS: Final[Mapping[str, type[torch.optim.Optimizer]]] = {
 """Optimizers that update each weight independently and therefore work on sharded weights."""
 SHARED_ARGUMENTS: Final = ("lr", "betas", "eps", "weight_decay")
 """Optimizer arguments that have their own config keys."""
+_OPTIONAL_STATE: Final = {
+    "amsgrad": "max_exp_avg_sq",
+    "centered": "grad_avg",
+    "momentum": "momentum_buffer",
+}
+"""The state that PyTorch's optimizers keep only with an argument, and start at zero."""
 
 
 def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
@@ -101,11 +108,23 @@ def check_optimizer(config: TrainConfig) -> None:
                 hint = "set it as a top-level key instead."
             raise ConfigError(f"`optimizer_args.{key}` is not valid for {config.optimizer}; {hint}")
     try:
-        make_optimizer(nn.Module(), [{"params": [torch.zeros(1)]}], config)
-    except (RuntimeError, TypeError, ValueError) as error:
+        _run_trial_steps(config)
+    except (AssertionError, RuntimeError, TypeError, ValueError) as error:
         raise ConfigError(
-            f"Invalid arguments for optimizer {config.optimizer} ({config.optimizer_args}): {error}"
+            f"Invalid `optimizer_args` for {config.optimizer} ({config.optimizer_args}): {error}"
         ) from None
+
+
+def _run_trial_steps(config: TrainConfig) -> None:
+    """Optimize one weight on the CPU, because PyTorch rejects some arguments only in a step."""
+    if config.optimizer_args.get("capturable") and not is_cpu_training():
+        arguments = {**config.optimizer_args, "capturable": False}
+        config = config.model_copy(update={"optimizer_args": arguments})
+    weight = nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = make_optimizer(nn.Module(), [{"params": [weight]}], config)
+    for _ in range(2):  # the first step only creates some of the state
+        optimizer.step()
 
 
 def make_optimizer(
@@ -154,13 +173,23 @@ def _prefers_fused(groups: list[dict[str, Any]], config: TrainConfig) -> bool:
     return config.optimizer == "adamw" and on_cuda and not is_chosen
 
 
-def place_step_counters(optimizer: torch.optim.Optimizer) -> None:
-    """Move loaded counters to where this optimizer needs them, whichever one has saved them."""
+def adapt_loaded_state(optimizer: torch.optim.Optimizer) -> None:
+    """Fit a loaded state to the optimizer's arguments, which may differ from those that saved it.
+
+    Optional state is added or dropped, and counters move to the device that the optimizer needs.
+    """
     on_device = optimizer.defaults.get("fused") or optimizer.defaults.get("capturable")
     for weight, state in optimizer.state.items():
         for key in ("step", "mu_product"):
             if isinstance(state.get(key), Tensor):
                 state[key] = state[key].to(weight.device if on_device else "cpu")
+        moment = state.get("exp_avg_sq", state.get("square_avg"))  # SGD adds its own state
+        for argument in optimizer.defaults.keys() & _OPTIONAL_STATE:
+            key = _OPTIONAL_STATE[argument]
+            if not optimizer.defaults[argument]:
+                state.pop(key, None)
+            elif key not in state and moment is not None:
+                state[key] = torch.zeros_like(moment)
 
 
 def make_ema(weights: Mapping[str, Tensor], config: TrainConfig) -> EMAModel | None:
