@@ -1,6 +1,5 @@
 """`--model`, `--lora` and `compare --run` agree on a training run's latest weights."""
 
-import json
 import os
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from safetensors.torch import save_file
 from demo_t2v.core.checkpoint_state import CheckpointState, TrainState
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE, RunFolder
+from demo_t2v.core.run_history import TrainedSettings, write_history
 from demo_t2v.evaluation.model_card import ModelCardInfo, write_model_card
 from demo_t2v.loaders.lora.files import find_lora_file
 from demo_t2v.loaders.training_runs import Checkpoint, find_export_step, find_latest_weights
@@ -83,8 +83,7 @@ def test_corrupt_state_does_not_hide_that_training_was_resumed(tmp_path):
 
 def write_records(run: RunFolder, commands: dict[int, int], num_steps: int, logged: int) -> None:
     """Record the training commands, given as their first steps and their `num_steps`."""
-    history = [{"step": step, "values": {"num_steps": end}} for step, end in commands.items()]
-    run.history.write_text(json.dumps(history))
+    write_history(run, [TrainedSettings(n, {"num_steps": end}, {}) for n, end in commands.items()])
     run.effective_config.write_text(f"num_steps: {num_steps}")
     run.metrics.write_text(f'{{"step": {logged}}}\n{{"ste')
 

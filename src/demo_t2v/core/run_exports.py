@@ -15,6 +15,7 @@ from typing import Final
 import yaml
 
 from demo_t2v.core.run_folder import RunFolder, parse_step
+from demo_t2v.core.run_history import read_stored_history
 
 _READ_ERRORS: Final = (OSError, ValueError, LookupError, TypeError, yaml.YAMLError)
 
@@ -22,8 +23,7 @@ _READ_ERRORS: Final = (OSError, ValueError, LookupError, TypeError, yaml.YAMLErr
 def list_export_steps(run: RunFolder) -> list[int]:
     """List the steps at which a run finished, in order, or [] if it has no readable history."""
     try:
-        entries = json.loads(run.history.read_bytes())
-        history = [(int(entry["step"]), int(entry["values"]["num_steps"])) for entry in entries]
+        history = [(e.step, int(e.values["num_steps"])) for e in read_stored_history(run)]
         last_start, last = history[-1]
     except _READ_ERRORS:
         return []

@@ -28,11 +28,12 @@ from demo_t2v.core.run_folder import (
     RunFolder,
     parse_step,
 )
+from demo_t2v.core.run_history import TrainedSettings
 from demo_t2v.loaders.lora.info import LoraInfo
 from demo_t2v.loaders.lora_record import read_lora_record
 from demo_t2v.loaders.training_runs import Checkpoint
 from demo_t2v.loaders.weight_variants import list_component_weight_files
-from demo_t2v.training.config_record import TrainedSettings, read_history
+from demo_t2v.training.config_record import read_history
 
 
 @dataclass(frozen=True)

@@ -10,20 +10,19 @@ import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain, count
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import yaml
-from pydantic import TypeAdapter
 
 from demo_t2v.config.schema import flatten_keys
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.run_history import TrainedSettings, read_stored_history, write_history
 from demo_t2v.loaders.model_folder import DEFAULT_KEYS
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
@@ -82,23 +81,6 @@ _KEYS_OF_FINISHED_RUNS: Final = {
 
 Config = TypeVar("Config", bound=TrainConfig)
 _log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class TrainedSettings:
-    """The settings that a run used after `step` completed steps."""
-
-    step: int = field(compare=False)
-    values: dict[str, Any]
-    """The values that affect the weights, by dotted key."""
-    fingerprints: dict[str, str]
-    """A fingerprint of the files at each data path. Empty if unknown."""
-    datasets: dict[str, list[str]] = field(default_factory=dict)
-    """Hashes of each dataset's captions and videos, by dotted key. They take precedence over
-    `fingerprints`, which also change with files that training does not read."""
-
-
-_HISTORY: Final = TypeAdapter(list[TrainedSettings])
 
 
 def collect_settings(config: TrainConfig, dumped: Mapping[str, Any], step: int) -> TrainedSettings:
@@ -252,10 +234,7 @@ class ConfigRecord:
         history = self._history
         if not history or history[-1] != self._current:
             history = [*history, self._current]
-        with atomic_write(self._run.history) as partial:
-            partial.write_text(
-                json.dumps(_HISTORY.dump_python(history), indent=2), encoding="utf-8"
-            )
+        write_history(self._run, history)
         implicit = _list_implicit_keys(self._current) - self._requested.model_fields_set
         _write_config(self._run, {k: v for k, v in self._values.items() if k not in implicit})
 
@@ -303,16 +282,7 @@ def _list_implicit_keys(settings: TrainedSettings) -> set[str]:
 
 def read_history(run: RunFolder) -> list[TrainedSettings]:
     """Return the settings that trained a run, oldest first, or [] if they are not recorded."""
-    try:
-        history = _HISTORY.validate_python(json.loads(run.history.read_bytes()))
-        return [replace(entry, values=upgrade_config(entry.values)) for entry in history]
-    except (FileNotFoundError, NotADirectoryError):
-        return []
-    except ValueError:
-        raise ConfigError(
-            f"{run.history} is corrupt, so the run's settings cannot be checked. Restore the file, "
-            "or move it away to resume without this check."
-        ) from None
+    return read_stored_history(run, upgrade_config)
 
 
 def find_record(run: RunFolder) -> Path | None:

@@ -13,10 +13,10 @@ from demo_t2v.core.checkpoint_state import CheckpointState, SourceModel
 from demo_t2v.core.file_names import compute_short_hash, get_public_name
 from demo_t2v.core.messages import escape_control_characters, format_count, truncate_text
 from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.run_history import TrainedSettings
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.config_record import (
     SAMPLING_KEYS,
-    TrainedSettings,
     list_changes,
     read_history,
     read_recorded_config,
