@@ -121,15 +121,15 @@ def test_export_deletes_old_weights_only_after_replacing_them(tmp_path: Path) ->
     vae = leave_partial(tmp_path / "final/vae", suffix=".old")
     config = Mock(log_dir=tmp_path)
     with pytest.raises(MemoryError):
-        export_model(Mock(export=Mock(side_effect=MemoryError)), config, True)
+        export_model(Mock(export=Mock(side_effect=MemoryError)), config, 1, True)
     assert unet.exists()
 
     def export(folder: Path) -> None:
         (folder / "unet").mkdir(parents=True)
         (folder / "unet/model.safetensors").touch()
 
-    export_model(Mock(export=export), config, True)
-    assert {*(tmp_path / "final").iterdir()} == {tmp_path / "final/unet", vae}
+    export_model(Mock(export=export), config, 1, True)
+    assert {*tmp_path.glob("final/*/")} == {tmp_path / "final/unet", vae}
 
 
 def test_recipe_deletes_the_killed_save_of_its_model(tmp_path, monkeypatch) -> None:

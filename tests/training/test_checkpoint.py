@@ -249,7 +249,8 @@ def test_export_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     run(run_config)
     (final / "README.md").write_text("a model card")
     run(run_config)
-    assert {file.name for file in final.iterdir()} == {"model.safetensors", "README.md"}
+    names = {file.name for file in final.iterdir()}
+    assert names == {"model.safetensors", "export.json", "README.md"}
 
 
 def test_keep_last_and_keep_every(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.run_exports import read_export_step
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.pipeline import DemoPipeline
@@ -152,8 +153,11 @@ def test_checkpoint_is_the_same_model_as_final() -> None:
 
 
 def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixture) -> None:
+    assert read_export_step(Path("run/final")) == 3
     assert resolve("run").folder == Path("run/final")
-    os.utime("run/final/model_index.json", (0, 0))  # a copy may have any times
+    Path("run/final/export.json").unlink()  # as in an earlier release
+    train_ok()
+    assert not Path("run/final/export.json").exists()
     assert resolve("run").folder == Path("run/final")
     Path("run/config_history.json").unlink()  # the weights still show that it is current
     assert resolve("run").folder == Path("run/final")

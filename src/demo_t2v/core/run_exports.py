@@ -1,6 +1,6 @@
-"""Find the steps at which a run exported its weights. A full model does not record its step.
+"""Record the step of an exported model, and find the steps at which a run exported its weights.
 
-Only the step counts are read from the run's records, and every release stores them alike.
+The record lies outside the model's components, so it does not affect the model's fingerprint.
 """
 
 from __future__ import annotations
@@ -14,10 +14,32 @@ from typing import Final
 
 import yaml
 
-from demo_t2v.core.run_folder import RunFolder, parse_step
+from demo_t2v.core.errors import NewerFormatError
+from demo_t2v.core.run_folder import EXPORT_RECORD, RunFolder, parse_step
 from demo_t2v.core.run_history import read_stored_history
 
+EXPORT_FORMAT: Final = 1
 _READ_ERRORS: Final = (OSError, ValueError, LookupError, TypeError, yaml.YAMLError)
+
+
+def write_export_step(model: Path, step: int) -> None:
+    """Record in a model folder the number of steps that trained its weights."""
+    record = {"version": EXPORT_FORMAT, "step": step}
+    (model / EXPORT_RECORD).write_text(json.dumps(record), encoding="utf-8")
+
+
+def read_export_step(model: Path) -> int | None:
+    """Return the step that a model folder records, or None if its record is missing or corrupt.
+
+    Raises NewerFormatError if a newer release wrote the record.
+    """
+    try:
+        record = json.loads((model / EXPORT_RECORD).read_bytes())
+        if (version := record["version"]) <= EXPORT_FORMAT:
+            return int(record["step"])
+    except _READ_ERRORS:
+        return None
+    raise NewerFormatError(model / EXPORT_RECORD, version, EXPORT_FORMAT)
 
 
 def list_export_steps(run: RunFolder) -> list[int]:

@@ -3,6 +3,7 @@
 The folder contains:
 
     final/                      the exported model or LoRA
+        export.json             the model's training step (a LoRA has it in its metadata)
     final-previous-N/           a model that `final/` held before the run was extended
     previous-N/                 the run as it was before it started over or was rewound
     metrics.jsonl               the log records
@@ -37,6 +38,7 @@ from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.temporary_files import temporary_path
 
 FINAL_FOLDER: Final = "final"
+EXPORT_RECORD: Final = "export.json"
 MODEL_INDEX: Final = "model_index.json"
 METRICS_FILE: Final = "metrics.jsonl"
 STATE_FILE: Final = "state.json"

@@ -24,14 +24,14 @@ from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,
     LORA_WEIGHTS,
+    MODEL_INDEX,
     RAW_WEIGHTS,
     RunFolder,
     parse_step,
 )
 from demo_t2v.core.run_history import TrainedSettings
 from demo_t2v.loaders.lora.info import LoraInfo
-from demo_t2v.loaders.lora_record import read_lora_record
-from demo_t2v.loaders.training_runs import Checkpoint
+from demo_t2v.loaders.training_runs import Checkpoint, read_recorded_step
 from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.training.config_record import read_history
 
@@ -91,8 +91,8 @@ def _iter_outputs(root: Path, is_lora: bool) -> Iterator[RunOutput]:
             step = parse_step(checkpoint)
             yield RunOutput(checkpoint, run, step, _cut(history, step))
         steps = list_export_steps(run)
-        record = read_lora_record(run.final / LORA_WEIGHTS) if is_lora else None
-        for step in [record.step] if record else steps[-1:]:
+        recorded = read_recorded_step(run.final / (LORA_WEIGHTS if is_lora else MODEL_INDEX))
+        for step in [recorded] if recorded else steps[-1:]:
             if not _has_weights(run.get_checkpoint(step)):
                 yield RunOutput(run.final, run, step, _cut(history, step))
         if run.path not in attempts:

@@ -7,7 +7,6 @@ describe the rest of the model.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from demo_t2v.core.checkpoint_state import CheckpointState, SourceModel
 from demo_t2v.core.errors import ModelError, NewerFormatError
 from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.path_checks import path_exists
-from demo_t2v.core.run_exports import list_export_steps
+from demo_t2v.core.run_exports import read_export_step
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,
@@ -30,7 +29,7 @@ from demo_t2v.core.run_folder import (
     parse_step,
 )
 from demo_t2v.core.shell import join_command
-from demo_t2v.core.weight_files import read_tensor_starts
+from demo_t2v.loaders.export_upgrades import infer_export_step
 from demo_t2v.loaders.fingerprint import fingerprint_weights
 from demo_t2v.loaders.lora_record import read_lora_record
 
@@ -150,42 +149,17 @@ def is_training_output(path: Path) -> bool:
     return is_finished or is_checkpoint(path) or bool(list_checkpoint_models(path))
 
 
-def find_export_step(run: RunFolder, exported: Path) -> int | None:
-    """Return the training step of `exported`, a file in `final/`, or None if it is unknown."""
+def read_recorded_step(exported: Path) -> int | None:
+    """Return the step that `exported`, a file in an export's folder, records, or None."""
     if exported.suffix == ".safetensors" and (record := read_lora_record(exported)):
         return record.step
-    if steps := list_export_steps(run):
-        # An extended run may have been killed between its last checkpoint and the export.
-        is_missed = len(steps) > 1 and _is_saved_after(run.get_checkpoint(steps[-1]), exported)
-        return steps[-2] if is_missed else steps[-1]
-    for folder in run.list_step_folders():  # without records, the latest readable state decides
-        with suppress(OSError, ValueError):
-            is_last = CheckpointState.read(folder).finished
-            return parse_step(folder) if is_last and not _is_saved_after(folder, exported) else None
-    return None
+    return read_export_step(exported.parent)
 
 
-def _is_saved_after(checkpoint: Path, exported: Path) -> bool:
-    state = checkpoint / STATE_FILE
-    is_newer = state.is_file() and state.stat().st_mtime > exported.stat().st_mtime
-    # Copying a run gives its files new times, in any order.
-    return is_newer and not _has_unet_of(exported.parent, checkpoint)
-
-
-def _has_unet_of(model: Path, checkpoint: Path) -> bool:
-    """Return True if a model folder's UNet has the EMA or non-EMA weights of a checkpoint."""
-    for name in (EMA_WEIGHTS, RAW_WEIGHTS):
-        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-            saved = read_tensor_starts(checkpoint / name)
-            exported = {
-                f"unet.{key}": start
-                for file in model.glob("unet/*.safetensors")
-                for key, start in read_tensor_starts(file).items()
-            }
-            shared = saved.keys() & exported.keys()
-            if shared and all(saved[key] == exported[key] for key in shared):
-                return True
-    return False
+def find_export_step(run: RunFolder, exported: Path) -> int | None:
+    """Return the training step of `exported`, a file in `final/`, or None if it is unknown."""
+    step = read_recorded_step(exported)
+    return infer_export_step(run, exported) if step is None else step
 
 
 def is_ahead_of_export(checkpoint: Path, run: RunFolder, exported: Path) -> bool:

@@ -18,7 +18,9 @@ from demo_t2v.core.atomic_io import move_path, sync_tree
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.path_checks import make_folder
+from demo_t2v.core.run_exports import read_export_step, write_export_step
 from demo_t2v.core.run_folder import (
+    EXPORT_RECORD,
     LORA_WEIGHTS,
     MODEL_INDEX,
     RunFolder,
@@ -37,8 +39,8 @@ from demo_t2v.training.task import Task
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
 
 
-def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
-    """Export the trained model to `final/`.
+def export_model(task: Task, config: TrainConfig, step: int, was_finished: bool) -> None:
+    """Export the model that `step` steps have trained to `final/`.
 
     A model with other weights is moved to `final-previous-N` first. If `final/` already has these
     weights, only the files that are missing, corrupt or have other sampling defaults are written.
@@ -49,8 +51,10 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
     final = RunFolder(config.log_dir).final
     with temporary_path(final) as partial:
         task.export(partial)
-        sync_tree(partial)
         files = [file for file in partial.rglob("*") if file.is_file()]
+        if files != [partial / LORA_WEIGHTS]:  # a LoRA has its step in its metadata
+            write_export_step(partial, step)
+        sync_tree(partial)
         pairs = [(final / file.relative_to(partial), file) for file in files]
         weights = {old: _compare(old, new) for old, new in pairs if new.suffix == ".safetensors"}
         if was_finished and "scale" in weights.values():
@@ -78,6 +82,11 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
                     inform(f"Writing {old}, which is missing, corrupt or out of date.")
                 make_folder(old.parent)
                 move_path(new, old)
+        # An export of an earlier release stays as it is, unless its weights were just replaced.
+        is_unchanged = was_finished and {*weights.values()} == {"same"}
+        needs_record = not is_unchanged or (final / EXPORT_RECORD).exists()
+        if needs_record and not is_lora and read_export_step(final) != step:
+            move_path(partial / EXPORT_RECORD, final / EXPORT_RECORD)
     remove_replaced_files(final)
 
 

@@ -12,6 +12,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, choose_unused_path
 from demo_t2v.core.shell import join_command
+from demo_t2v.loaders.training_runs import read_recorded_step
 from demo_t2v.losses.objective import Needs, list_enabled_terms
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
@@ -76,6 +77,9 @@ def check_run_without_checkpoints(
     run = RunFolder(config.log_dir)
     recorded, logged = read_recorded_config(run), read_records(run.metrics)
     step = int(logged[-1]["step"]) if logged else recorded.get("num_steps", 0)
+    exported = read_recorded_step(run.final / LORA_WEIGHTS)  # or else the model's step
+    if exported is not None and step == recorded.get("num_steps"):
+        step = exported  # an extended run may have been killed before its export
     record = ConfigRecord(config, request.config, run.get_checkpoint(step), step)
     check_same_lora(config, record)
     if is_damaged(run.final):
