@@ -299,6 +299,7 @@ def test_missing_videos_are_counted_and_skipped(
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
     assert clips.bad.reasons == {}
     monkeypatch.setattr("demo_t2v.data.clips.video_clips.MAX_COUNTED_VIDEOS", 100)
+    clips = VideoClips(captions, videos, **SMALL)
     assert "99 of 100 sampled videos are missing" in (clips.describe_missing() or "")
     with pytest.raises(ClipError, match=r"a\.csv: 100 of 100 .* are missing in .*Check the video"):
         VideoClips(captions, tmp_path, **SMALL).describe_missing()

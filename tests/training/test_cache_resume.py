@@ -22,9 +22,12 @@ from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.data.pairing.unread_numbers import UnreadNumberCheck
 from demo_t2v.training.data import chunk_encoder, chunks, samples
+from demo_t2v.training.data.cache_files import read_clips
+from demo_t2v.training.data.cache_writer import CacheWriter
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.fingerprints import fingerprint_dataset
+from demo_t2v.training.data.video_versions import VideoChangeDetector
 from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
 from helpers.run_files import on_rename
@@ -436,3 +439,29 @@ def test_files_and_source_of_a_custom_dataset_are_tracked(world, tmp_path, monke
     for file in (video, caption):
         file.unlink()
         assert encode(config) == 0
+
+
+@pytest.mark.parametrize("moment", ["record_videos", "hash_video", "_compute_features"])
+@pytest.mark.parametrize("frames", [3, 26], ids=["short", "split"])
+def test_video_that_vanishes_during_encoding_is_encoded_once_restored(
+    world, tmp_path, monkeypatch, caplog, moment, frames
+):
+    add_video(tmp_path / "clips", "a", 3)
+    video = add_video(tmp_path / "clips", "b", frames)
+    data = {"type": "folder", "folder": str(tmp_path / "clips"), "max_bad_share": 0.5}
+    config = configure(world, tmp_path, data, *SMALL)
+    owner = CacheWriter if moment == "_compute_features" else VideoChangeDetector
+    method = getattr(owner, moment)
+
+    def move_and_call(*arguments):
+        with suppress(FileNotFoundError):
+            video.rename(tmp_path / "b.mp4")
+        return method(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, moment, move_and_call)
+        prepare_feature_cache(config)
+    assert "Skipped b.mp4" in caplog.text
+    (tmp_path / "b.mp4").rename(video)
+    prepare_feature_cache(config)
+    assert set(read_clips(config.latents, 0).videos) == {"a.mp4", "b.mp4"}

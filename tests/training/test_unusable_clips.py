@@ -1,10 +1,13 @@
 """`max_bad_share` applies to datasets of every size and type, with or without a feature cache."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.training.data.feature_cache import open_cache, prepare_feature_cache
 from demo_t2v.training.data.samples import open_samples
 from helpers import in_process
@@ -151,3 +154,34 @@ def test_undecodable_caption_stops_data_shards(tmp_path):
     done = in_process.run(tmp_path, "data", "shards", "--videos", "clips", "--out", "out")
     assert_one_line(done, 2, "1 of 20 caption files (07.txt)")
     assert not (tmp_path / "out").exists()
+
+
+def test_vanished_video_counts_as_unusable_but_a_missing_one_does_not(tmp_path):
+    write_dataset(tmp_path, "folder", 12, (), missing=5)
+    folder, logged = tmp_path / "clips", []
+    clips = open_own(SimpleNamespace(frames=2, resolution=16), folder)
+    clips.bad.on_bad = logged.append
+    assert clips.clip(15, 0).skipped
+    (folder / "03.mp4").unlink()
+    assert clips.clip(3, 0).key != "03.mp4"
+    assert [line.partition(":")[0] for line in logged] == [*clips.bad.reasons] == ["03.mp4"]
+    (folder / "04.mp4").write_bytes(b"")
+    with pytest.raises(ClipError, match="2 of 12 videos could not be used"):
+        clips.clip(4, 0)
+
+
+@pytest.mark.parametrize(("counted", "message"), [(20, "11 of 12 videos"), (4, "3 of 4 sampled")])
+def test_many_vanished_videos_stop_the_run_at_once(tmp_path, monkeypatch, counted, message):
+    monkeypatch.setattr(video_clips, "MAX_COUNTED_VIDEOS", counted)
+    write_dataset(tmp_path, "folder", 12, ())
+    clips = open_own(SimpleNamespace(frames=2, resolution=16), tmp_path / "clips")
+    assert clips.describe_missing() is None
+    for number in range(1, 12):
+        (tmp_path / f"clips/{number:02}.mp4").unlink()
+    with pytest.raises(ClipError, match=f"{message}.* disappeared"):
+        clips.clip(3, 0)
+
+
+def test_missing_video_keeps_its_file_extension(tmp_path):
+    assert {find_video(tmp_path, key).name for key in ("a", "a.mp4")} == {"a.mp4"}
+    assert find_video(tmp_path, "a.mov").name == "a.mov"

@@ -89,6 +89,10 @@ class BadVideoTracker:
             if len(self._known) < _MAX_TRACKED_KEYS:
                 self._known.add(key)
 
+    def has_tried(self, key: str) -> bool:
+        """Return True if a video is among the first ones that this process has tried to read."""
+        return key in self._known
+
     def record_failure(self, key: str, error: OSError | ValueError) -> str:
         """Record a failed attempt to read a video, and return the message of `add`."""
         self.record_attempt(key)

@@ -199,8 +199,8 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
         for piece in pieces:
             part = replace(segment, piece=int(piece))
             yield *_read_frames(videos, file, part), piece == pieces[-1]
-    except FileNotFoundError:
-        pass  # reported by `VideoClips.describe_missing`
+    except FileNotFoundError as error:
+        videos.record_missing(row, error)
     except (ClipError, VideoError, OSError) as error:
         videos.bad.record_failure(name, error)
 

@@ -128,6 +128,7 @@ class CacheWriter:
             checker.read_metadata(number, name).one_clip_per_video for name in kept
         )
         chunk = self._compute_features(number, names, not one_clip_per_video, on_clip)
+        rows = checker.videos.drop_vanished(rows)
         self._disk.check_chunk_fits(chunk)
 
         if checker.list_files_of_other_clips(number, names, chunk):

@@ -76,13 +76,17 @@ class ChunkEncoder:
         source = chunks.videos
         seed = derive_epoch_seed(chunks.seed, 0)
         for row, segment, count in chunks.iter_positions(number, split):
-            if count == 1:
+            digest = None
+            if count > 1:
+                with suppress(FileNotFoundError):  # `clip` reports and replaces a vanished video
+                    digest = hash_video(source.get_display_name(row))
+            if digest is None:
                 clip = source.clip(row, seed, segment)
                 yield _hash_clip(clip, row, segment), clip
                 continue
             clip = source.add_captions(np.empty(0, np.uint8), row, seed, ())
             times = source.get_stored_range(row) or ()
-            key = _hash_clip(clip, row, segment, hash_video(clip.key), _SEGMENT_VERSION, *times)
+            key = _hash_clip(clip, row, segment, digest, _SEGMENT_VERSION, *times)
             if all(key in feature for feature in self._features.values()):
                 source.bad.record_attempt(source.get_clip_name(row))
             else:

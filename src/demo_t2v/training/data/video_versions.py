@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -42,11 +43,18 @@ class VideoChangeDetector:
         rows = self._chunks.read_row_versions(number)
         if rows is None:
             return None
-        videos = {
-            name: version._replace(digest=self.hash_video(name))
-            for name, version in rows.videos.items()
-        }
+        videos = {}
+        for name, version in rows.videos.items():
+            with suppress(FileNotFoundError):  # reported when the video is decoded
+                videos[name] = version._replace(digest=self.hash_video(name))
         return replace(rows, videos=videos)
+
+    def drop_vanished(self, rows: RowVersions | None) -> RowVersions | None:
+        """Omit the videos that vanished during encoding, so that they are encoded once restored."""
+        if rows is None or self.source is None:
+            return rows
+        kept = {key: item for key, item in rows.videos.items() if key not in self.source.vanished}
+        return replace(rows, videos=kept)
 
     def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
         """Return the given videos that are still listed in the dataset but have no file."""
