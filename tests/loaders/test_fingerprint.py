@@ -3,13 +3,15 @@
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from demo_t2v.core.errors import ModelError
+from demo_t2v.loaders import fingerprint
 from demo_t2v.loaders.fingerprint import compute_fingerprint, get_cache_root
 from demo_t2v.weights.resolve import resolve
-from helpers.systems import needs_symlinks
+from helpers.systems import needs_posix, needs_symlinks
 
 LARGE = 40 << 20
 LONG_AGO = 10**18
@@ -43,11 +45,32 @@ def test_fingerprint_covers_config_files(model: Path) -> None:
     assert compute_fingerprint(model) != first
 
 
+@pytest.fixture
+def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Cache the hashes of files that were just written."""
+    monkeypatch.setattr(fingerprint, "_MIN_AGE_SECONDS", -1)
+
+
+def compute_in_new_process(model: Path) -> str:
+    fingerprint._hash_settled_file.cache_clear()
+    return compute_fingerprint(model)
+
+
+@pytest.mark.usefixtures("no_delay")
 def test_large_files_are_hashed_once(model: Path) -> None:
     first = compute_fingerprint(model)
-    write(model, b"two")  # same size and mtime, so the cached hash is reused
-    assert compute_fingerprint(model) == first
+    with patch.object(fingerprint, "hash_path", wraps=fingerprint.hash_path) as hash_path:
+        assert compute_in_new_process(model) == first
+    assert "large.safetensors" not in [call.args[0].name for call in hash_path.call_args_list]
     write(model, b"two", LONG_AGO + 100)  # the resolution on Windows
+    assert compute_fingerprint(model) != first
+
+
+@needs_posix("a file's time of change")
+@pytest.mark.usefixtures("no_delay")
+def test_copy_that_keeps_the_size_and_mtime_is_hashed_again(model: Path) -> None:
+    first = compute_fingerprint(model)
+    write(model, b"two")
     assert compute_fingerprint(model) != first
 
 
@@ -60,21 +83,23 @@ def test_files_that_were_just_written_are_hashed_every_time(model: Path) -> None
     assert compute_fingerprint(model) != first
 
 
+@pytest.mark.usefixtures("no_delay")
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"unet/large.safetensors": 1}'])
 def test_corrupt_cache_is_ignored(model: Path, content: bytes) -> None:
     first = compute_fingerprint(model)
     (file,) = (get_cache_root() / "fingerprints").iterdir()
     file.write_bytes(content)
-    assert compute_fingerprint(model) == first
+    assert compute_in_new_process(model) == first
 
 
+@pytest.mark.usefixtures("no_delay")
 def test_unwritable_cache_is_ignored(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = compute_fingerprint(model)
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
-    assert compute_fingerprint(model) == first
+    assert compute_in_new_process(model) == first
 
 
 @needs_symlinks

@@ -1,6 +1,5 @@
 """Tests for half-precision training on a GPU, and for features that are not finite."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -229,8 +228,8 @@ def test_model_hash_keeps_its_value_and_reads_large_weights_once(
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(fingerprint, "_MIN_CACHED_BYTES", 1)
+    monkeypatch.setattr(fingerprint, "_MIN_AGE_SECONDS", -1)
     (tmp_path / "model.safetensors").write_bytes(b"weights")
-    os.utime(tmp_path / "model.safetensors", (1e9, 1e9))
     with mock.patch.object(fingerprint, "hash_path", wraps=fingerprint.hash_path) as read:
         assert {features.hash_model_folder(tmp_path) for _ in range(2)} == {"e8f0525d4efc0878"}
     assert read.call_count == 1

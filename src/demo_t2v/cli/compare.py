@@ -33,7 +33,7 @@ from demo_t2v.cli.videos import (
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
 from demo_t2v.config.metavars import PathMetavar
-from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
+from demo_t2v.core.errors import CommandStopped, ConfigError, UserError, WeightsChangedError
 from demo_t2v.core.file_names import get_public_name, slugify
 from demo_t2v.core.folder_lock import lock_folder
 from demo_t2v.core.launch import get_world_size
@@ -214,7 +214,10 @@ def _generate_columns(comparison: Comparison) -> None:
         label, began = escape_control_characters(column.label), time.monotonic()
         if work.missing:
             with show_progress(work, label=truncate_text(label, _MAX_BAR_LABEL)) as display:
-                work.run(display)
+                try:
+                    work.run(display)
+                except WeightsChangedError:
+                    raise WeightsChangedError.of(label) from None
         summary = work.summarize()
         counts = []
         if work.missing:

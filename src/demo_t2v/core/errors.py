@@ -123,6 +123,18 @@ class CommandStopped(Exception):  # noqa: N818 - not always an error
         self.code = code
 
 
+class WeightsChangedError(CommandStopped):
+    """Raised if weights no longer have the hash under which a command records its results."""
+
+    @classmethod
+    def of(cls, name: str) -> WeightsChangedError:
+        """Create the error for the model, file or column `name`."""
+        return cls(
+            f"The weights of {name} have changed since the command started. Restore them or keep "
+            "the new ones, and run the command again."
+        )
+
+
 def is_out_of_memory(error: Exception) -> bool:
     """Return True if `error` is a host or device out-of-memory error, without importing torch."""
     if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import BACKUP_FOLDER
-from demo_t2v.core.errors import CommandStopped, UserError
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import format_examples, inform
 from demo_t2v.core.progress import report_phase
 from demo_t2v.inference.column_plans import choose_ids, plan_column
@@ -19,8 +19,7 @@ from demo_t2v.inference.effective_request import identify_videos
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan, is_marker
-from demo_t2v.inference.records import LORA_SCALING
-from demo_t2v.inference.request import Request, build_manifest_settings, resolve_request
+from demo_t2v.inference.request import Request, resolve_request
 from demo_t2v.inference.routing import choose_model_for_requests, report_routing, route_request
 from demo_t2v.inference.stored_videos import StoredVideo, StoredVideos
 from demo_t2v.inference.sweep import Column, Sweep
@@ -96,13 +95,10 @@ class Comparison:
         ids = {} if overwrite else choose_ids(resolved.requests, folders, stored)
         loaded: dict[str, Runner] = {}
         workloads, copies = [], []
-        for column, request, folder in zip(
-            resolved.columns, resolved.requests, folders, strict=True
-        ):
+        for request, folder in zip(resolved.requests, folders, strict=True):
             with report_phase("checking for existing videos"):
                 plan, found = stored.reuse(request, plan_column(request, folder, ids, overwrite))
-            work = Workload.from_request(request, folder, partial(replace, plan), loaded)
-            workloads.append(replace(work, on_loaded=partial(_check_weights, column, request)))
+            workloads.append(Workload.from_request(request, folder, partial(replace, plan), loaded))
             copies.append(found)
         configs = [column.config for column in resolved.columns]
         report_routing(resolved.routed_model, [*zip(configs, workloads, strict=True)])
@@ -184,19 +180,6 @@ class Comparison:
             has_restored = True
         if has_restored:
             inform("Moved the videos back in the columns that got no new video.")
-
-
-def _check_weights(column: Column, request: Request) -> None:
-    """Raise CommandStopped if a column's weight files have changed since it was planned."""
-    model = replace(request.model)  # without its cached fingerprint
-    planned, current = request.shared["settings"], build_manifest_settings(request.config, model)
-    keys = [key for key in current if key.endswith("_hash") or key == LORA_SCALING]
-    is_same_model = model.fingerprint == request.shared["model_hash"]
-    if not is_same_model or any(current[key] != planned[key] for key in keys):
-        raise CommandStopped(
-            f"The weights of {column.label} have changed since the comparison started. Run the "
-            "same command again, which reuses the finished videos."
-        )
 
 
 def _share_lora_weights(request: Request, earlier: Sequence[Request]) -> Request:

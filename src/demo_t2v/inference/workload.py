@@ -42,6 +42,7 @@ from demo_t2v.inference.planning import Plan, plan_file, plan_videos
 from demo_t2v.inference.request import Request, resolve_request
 from demo_t2v.inference.storage import open_folder, split_output
 from demo_t2v.inference.synthetic.limits import warn_about_size
+from demo_t2v.inference.weight_changes import check_custom_weights
 from demo_t2v.weights.memory import check_video_fits
 from demo_t2v.weights.model import ModelInfo, is_demo_pipeline
 
@@ -102,8 +103,6 @@ class Workload:
     """A cache of the last loaded model, keyed by load options. It can be shared by workloads."""
     will_reuse: bool = field(default=False, kw_only=True)
     """Whether later workloads share `loaded`, as in interactive mode."""
-    on_loaded: Callable[[], None] = field(default=lambda: None, kw_only=True)
-    """Called by `run` after the model has been loaded, and before any video is recorded."""
 
     @classmethod
     def prepare(
@@ -291,7 +290,7 @@ class Workload:
             runner = self._load(observer)
             from demo_t2v.inference.result_writing import write_result  # imports torch
 
-        self.on_loaded()
+        check_custom_weights(self.model, self.config, self.settings)
         if self.plan.replaced or self.plan.marker:  # only now, as the model might not have loaded
             self.coordinator.run_on_main(self._set_videos_aside)
 
@@ -335,9 +334,7 @@ class Workload:
             self.folder, self.plan, self.config, lambda: moved.update(self._set_videos_aside())
         )
         try:
-            for number, (kind, entry) in enumerate(outcomes):
-                if number == 0:
-                    self.on_loaded()
+            for kind, entry in outcomes:
                 self._add_steps(observer, self.config.num_inference_steps)
                 self._record_outcome(observer, kind, entry)
         except Exception:  # the actors load the model only after the videos have been set aside

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import logging
 import os
 import re
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -108,7 +109,7 @@ def compute_fingerprint(
     For an adapted model, pass the folder of its base model as `base`. For the components in
     `replaced`, only the config is hashed, because their weights might not have been downloaded.
 
-    Hashes of large files are cached by path, size and modification time. A cached copy with a
+    Hashes of large files are cached by path, size and file times. A cached copy with a
     merged LoRA keeps the fingerprint of the adapted model that it was built from.
 
     Raises ModelError if a file cannot be read.
@@ -188,20 +189,30 @@ def hash_file(file: Path) -> str:
     if file.suffix in (".json", ".txt"):
         return hashlib.sha256(file.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
     stat = file.stat()
-    if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes
+    # `cp -p` can keep the size and the mtime of the file that it overwrites, but not the ctime.
+    key = os.fsencode(f"{file.resolve()} {stat.st_size} {stat.st_mtime_ns} {stat.st_ctime_ns}")
+    is_large = stat.st_size >= _MIN_CACHED_BYTES
+    age = time.time() - max(stat.st_mtime, stat.st_ctime)
+    with report_phase("hashing the weights") if is_large else nullcontext():
+        if age <= _MIN_AGE_SECONDS or not stat.st_mtime_ns:  # some file systems have no mtimes
+            return hash_path(file)
+        return _hash_settled_file(file, key, is_large)
+
+
+@functools.cache
+def _hash_settled_file(file: Path, key: bytes, is_large: bool) -> str:
+    """Hash a file once per process and `key`. The hash of a large file is also cached on disk."""
+    if not is_large:
         return hash_path(file)
-    key = os.fsencode(f"{file.resolve()} {stat.st_size} {stat.st_mtime_ns}")
     name = hashlib.sha256(key).hexdigest()
     with suppress(OSError, ValueError, RuntimeError):
         cached = (get_cache_root() / "fingerprints" / name).read_text(encoding="ascii")
         if re.fullmatch("[0-9a-f]{64}", cached):
             return cached
-    with report_phase("hashing the weights"):
-        content = hash_path(file)
-    if time.time() - stat.st_mtime > _MIN_AGE_SECONDS:
-        with suppress(OSError, RuntimeError):
-            folder = get_cache_root() / "fingerprints"
-            folder.mkdir(parents=True, exist_ok=True)
-            with atomic_write(folder / name) as partial:
-                partial.write_text(content, encoding="ascii")
+    content = hash_path(file)
+    with suppress(OSError, RuntimeError):
+        folder = get_cache_root() / "fingerprints"
+        folder.mkdir(parents=True, exist_ok=True)
+        with atomic_write(folder / name) as partial:
+            partial.write_text(content, encoding="ascii")
     return content

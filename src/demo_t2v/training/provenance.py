@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 
 from demo_t2v.core.base_paths import find_base_path
 from demo_t2v.core.checkpoint_state import SourceModel
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
@@ -26,12 +27,15 @@ from demo_t2v.loaders.built_in import (
 )
 from demo_t2v.loaders.fingerprint import DEMO_COMPONENTS, fingerprint_weights
 from demo_t2v.loaders.lora.files import find_lora_file
+from demo_t2v.loaders.mapped_weights import MappedWeights
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.loaders.training_runs import (
     Checkpoint,
     has_source_weights,
     is_training_output,
     list_checkpoint_models,
 )
+from demo_t2v.loaders.weight_variants import list_component_weight_files
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.weights.resolve import resolve
@@ -89,6 +93,14 @@ def fingerprint_sources(
         name, fingerprint = config.lora.pretrained.as_posix(), fingerprint_weights(file, ())
         sources[_INITIAL_LORA] = SourceModel(name, str(file.resolve()), (), fingerprint)
     return sources
+
+
+def watch_sources(sources: Mapping[str, SourceModel]) -> MappedWeights:
+    """Watch the files of the pretrained models, which stay memory-mapped on the CPU."""
+    models = [source for source in sources.values() if source.components and is_cpu_training()]
+    folders = {get_component_folder(Path(m.folder), name) for m in models for name in m.components}
+    files = [file for folder in folders for file in list_component_weight_files(folder)]
+    return MappedWeights(" or ".join(dict.fromkeys(model.name for model in models)), files)
 
 
 def pin_recorded_models(config: Config, recorded: Mapping[str, SourceModel]) -> Config:

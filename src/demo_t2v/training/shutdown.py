@@ -6,7 +6,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from traceback import clear_frames
@@ -95,6 +95,13 @@ class ShutdownHandler:
                     raise
                 self.error = error
             yield self._batch, number == count
+
+    def defer_error(self, check: Callable[[], None]) -> None:
+        """Run a check, and store its error so that all ranks stop before the optimizer step."""
+        try:
+            check()
+        except Exception as error:
+            self.error = self.error or error
 
     def record_error(self, error: Exception) -> None:
         """Record an error so that the last completed step can still be saved.

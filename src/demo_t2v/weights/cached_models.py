@@ -7,7 +7,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from demo_t2v.loaders.fingerprint import (
     get_cached_folder,
     log_conversion,
 )
+from demo_t2v.loaders.mapped_weights import MappedWeights, list_weight_files
 from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.loaders.model_properties import ModelProperties
 from demo_t2v.loaders.sources import OFFICIAL_REPOSITORIES, find_file, is_official_checkpoint
@@ -95,15 +96,17 @@ def convert_checkpoint(
                 return resolve(sources["clip"].name, True)
         return locate("clip")
 
+    def list_files() -> list[Path]:
+        folders = {locate(key) for key, _ in model["components"].values()}
+        return [*checkpoint.files, *list_weight_files(*folders)]
+
     def build() -> DemoPipeline:
-        for key, _ in model["components"].values():
-            locate(key)  # report a missing source before the slow import
         from demo_t2v.weights.checkpoint_pipeline import load_checkpoint
 
         return load_checkpoint(checkpoint, locate)
 
     clip = locate_image_encoder if to_train else None
-    return _cache_pipeline(checkpoint.folder, fingerprint, build, clip)
+    return _cache_pipeline(checkpoint.folder, fingerprint, list_files, build, clip)
 
 
 def merge_lora_into_base(path: Path, resolve: Resolver, to_train: bool) -> Path:
@@ -127,13 +130,17 @@ def merge_lora_into_base(path: Path, resolve: Resolver, to_train: bool) -> Path:
         return pipeline
 
     fingerprint = compute_short_hash(json.dumps(hashes))
-    return _cache_pipeline(path, fingerprint, build, (lambda: base) if to_train else None)
+    clip = (lambda: base) if to_train else None
+    return _cache_pipeline(path, fingerprint, partial(list_weight_files, base), build, clip)
 
 
 def merge_adapted_model(model: ModelInfo) -> Path:
     """Return a cached copy of an adapted model with its LoRA merged in, for use in training."""
     build = partial(_load_pipeline, model.folder)
-    folder = _cache_pipeline(model.folder, model.fingerprint, build, lambda: model.folder)
+    list_files = partial(list_weight_files, model.folder, model.components_folder)
+    folder = _cache_pipeline(
+        model.folder, model.fingerprint, list_files, build, lambda: model.folder
+    )
     if ModelProperties.read(folder) is None and model.properties != ModelProperties():
         with suppress(OSError):  # the fingerprint that names the copy excludes the properties
             model.properties.write(folder)
@@ -190,19 +197,25 @@ def _load_pipeline(folder: Path) -> DemoPipeline:
 def _cache_pipeline(
     source: Path,
     fingerprint: str,
+    list_files: Callable[[], Iterable[Path]],
     build: Callable[[], DemoPipeline],
     locate_clip: Callable[[], Path] | None,
 ) -> Path:
-    """Save a pipeline in the cache. Only a copy for training has `locate_clip`."""
+    """Save a pipeline in the cache. Only a copy for training has `locate_clip`.
+
+    `list_files` returns the weight files that `build` reads, or raises if a source is missing.
+    """
 
     def write(folder: Path) -> None:
         _delete_unused_copies()
+        mapped = MappedWeights(str(source), list_files())
         pipeline = build()
         networks = [part for part in pipeline.components.values() if hasattr(part, "parameters")]
         size = sum(weight.nbytes for network in networks for weight in network.parameters())
         log_conversion(source, folder, size)
         with atomic_write(folder) as new:
             pipeline.save_pretrained(new)
+            mapped.check()
             clip = locate_clip and get_component_folder(locate_clip(), "clip")
             if clip and (clip / "config.json").is_file():  # for the regularization loss
                 shutil.copytree(clip, new / "clip")

@@ -47,8 +47,9 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan
 from demo_t2v.inference.storage import RemoteFolder, open_folder
+from demo_t2v.inference.weight_changes import check_custom_weights, check_fingerprint
 from demo_t2v.loaders.built_in import get_built_in_folder
-from demo_t2v.loaders.sources import is_official_checkpoint
+from demo_t2v.loaders.sources import is_official_checkpoint, locate
 from demo_t2v.weights.resolve import resolve_for_config
 
 _ADVICE: Final = (
@@ -104,6 +105,10 @@ class GenerationActor:
             WarningCollector(self.rows)  # the driver has shown the earlier warnings
             warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
             self.runner = plan_and_load(model, own, plan.missing)
+            # Downloads and conversions can give other files on each node.
+            if locate(model.name).kind in ("folder", "run"):
+                check_fingerprint(model, plan.shared["model_hash"])
+            check_custom_weights(model, self.runner.config, plan.shared["settings"])
             self.folder.prepare(plan.shared["settings"])
 
         self._attempt(load, "loading the model")
