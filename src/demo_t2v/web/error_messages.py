@@ -19,6 +19,7 @@ from demo_t2v.core.errors import (
     MotionPromptError,
     SpeedError,
     UserError,
+    WeightsChangedError,
     is_out_of_memory,
     is_out_of_space,
     summarize_error,
@@ -36,6 +37,8 @@ def format_error_message(error: Exception) -> str:
         return error.problem
     if isinstance(error, gr.Error):  # raised by ZeroGPU, or for a message of this function
         return " ".join(str(error.message).split())
+    if isinstance(error, WeightsChangedError):
+        return "The model's files have changed since they were loaded. Restart the server."
     if _is_overflow(error):
         return f"{PrecisionOverflowError.problem} Try lower guidance scales and strengths."
     if is_out_of_memory(error):
@@ -48,7 +51,8 @@ def format_error_message(error: Exception) -> str:
 def log_failure(error: Exception) -> None:
     """Log the full text of an error, with a traceback if the error is unexpected."""
     error = as_device_error(error) or error
-    is_expected = isinstance(error, UserError) or _is_overflow(error) or is_out_of_memory(error)
+    is_own = isinstance(error, UserError | WeightsChangedError)
+    is_expected = is_own or _is_overflow(error) or is_out_of_memory(error)
     _log.error(
         "Video generation failed: %s",
         summarize_error(error),
