@@ -228,3 +228,17 @@ def test_untyped_labels_are_short_and_never_shared():
     typed = [(None, "x/run/final"), (None, "y/run"), (None, "y/b"), (None, "y/c"), ("c", "d")]
     runs = [RunArgument(label, Path(path)) for label, path in typed]
     assert label_runs(runs) == ["x/run", "y/run", "b", "y/c", "c"]
+
+
+@pytest.mark.usefixtures("work")
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_extended_full_run_reuses_its_former_final_column(is_edited):
+    if is_edited:  # the export is now another model than its checkpoint
+        edit_json("full/final/vae/config.json", lambda config: config.update(scaling_factor=0.5))
+    assert compare("full").returncode == 0
+    done = in_process.run(Path.cwd(), "train", "--config=train.yaml", "log_dir=full", "--steps=2")
+    assert done.returncode == 0, done.stderr
+    done = compare("full")
+    assert f"\nstep 1: 1 {'generated' if is_edited else 'reused'}" in done.stderr
+    assert "final (step 2): 1 generated" in done.stderr
+    assert "generated" not in compare("full").stderr

@@ -26,6 +26,7 @@ from demo_t2v.inference.records import (
 )
 from demo_t2v.inference.request import Request
 from demo_t2v.inference.upgrades import was_corrected
+from demo_t2v.weights.former_exports import find_export_fingerprint
 
 
 @dataclass(frozen=True)
@@ -73,8 +74,14 @@ class StoredVideos:
         if plan.marker:  # `--overwrite`
             return plan, {}
         videos, copies = dict(plan.videos), {}
-        for job in plan.missing:
-            candidates = self._by_row.get(_identify_row(request.make_record(job)), ())
+        rows = {
+            job: self._by_row.get(_identify_row(request.make_record(job)), [])
+            for job in plan.missing
+        }
+        hashes = {video.record.get("model_hash") for row in rows.values() for video in row}
+        former = find_export_fingerprint(request.model, hashes) if hashes else None
+        for job, row in rows.items():
+            candidates = (_rename_model(video, former, request) for video in row)
             matches = (video for video in candidates if _is_video_of(video.record, request, job))
             if found := next(filter(StoredVideo.is_intact, matches), None):
                 videos[job] = PlannedVideo(videos[job].file, "keep")
@@ -92,6 +99,13 @@ class StoredVideos:
 def _identify_row(record: VideoRecord) -> Hashable:
     prompt = normalize_text(record.get("prompt", ""))
     return record.get("id"), prompt, record.get("repeat"), record.get("seed")
+
+
+def _rename_model(video: StoredVideo, former: str | None, request: Request) -> StoredVideo:
+    """Give a video the requested model's hash if it has that model's `former` hash."""
+    if former is None or video.record.get("model_hash") != former:
+        return video
+    return replace(video, record=video.record | {"model_hash": request.shared["model_hash"]})
 
 
 def _adopt(record: VideoRecord, request: Request, job: Job) -> VideoRecord:
