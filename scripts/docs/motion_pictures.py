@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.video import read_video
-from demo_t2v.inference.runner import to_uint8
+from demo_t2v.inference.batch_calls import to_uint8
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.resolve import load_pipeline
 

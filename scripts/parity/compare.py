@@ -19,7 +19,7 @@ from torch import Tensor
 from demo_t2v.cli.errors import handle_cli_errors
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.inference.runner import to_uint8
+from demo_t2v.inference.batch_calls import to_uint8
 from helpers import golden_runs, golden_training
 from helpers.golden import DATA
 from parity import check_clone

@@ -22,7 +22,7 @@ from demo_t2v.config.inference import get_flag, select_options
 from demo_t2v.data.tables.columns import PROMPT_COLUMNS
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, GuidanceScale
 from demo_t2v.diffusion.schedulers import make_scheduler
-from demo_t2v.inference import runner
+from demo_t2v.inference import batch_calls
 from demo_t2v.inference.jobs import derive_video_seed
 from helpers import in_process
 from helpers.community_files import original_weights, save_lora
@@ -198,7 +198,7 @@ def get_folder(tmp_path_factory):
 
 def run_and_record(folder, *words):
     """Run a command, and return the float frames (N, H, W, 3) of all of its videos."""
-    with patch.object(runner, "to_uint8", wraps=runner.to_uint8) as to_uint8:
+    with patch.object(batch_calls, "to_uint8", wraps=batch_calls.to_uint8) as to_uint8:
         done = in_process.run(folder, *words)
     assert done.returncode == 0, done.stderr
     return np.stack([call.args[0] for call in to_uint8.call_args_list])

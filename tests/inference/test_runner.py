@@ -19,6 +19,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import is_thread_safe
 from demo_t2v.core.errors import ConfigError, is_out_of_memory
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.inference.batch_calls import StepState
 from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
@@ -30,7 +31,7 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.model_loading import load_runner
 from demo_t2v.inference.prompt_embeds import encode_prompts
-from demo_t2v.inference.runner import Runner, StepState
+from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.importer import make_modelscope_scheduler
 from demo_t2v.weights.resolve import resolve

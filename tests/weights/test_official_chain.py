@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from demo_t2v.inference.runner import to_uint8
+from demo_t2v.inference.batch_calls import to_uint8
 from helpers.golden import recorded, relative_error
 from helpers.golden_runs import encode_chain_prompts, generate_chain_case, load_chain_pipeline
 

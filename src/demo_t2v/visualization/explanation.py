@@ -24,9 +24,10 @@ from demo_t2v.data.clips import whole_clips
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.diffusion.noise import NoiseProcess
+from demo_t2v.inference.batch_calls import OnProgress, OnStep
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion_support
-from demo_t2v.inference.runner import OnProgress, OnStep, Runner
+from demo_t2v.inference.runner import Runner
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import (
     EXPLANATION_COLUMNS,

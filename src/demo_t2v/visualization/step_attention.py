@@ -12,9 +12,10 @@ from torch import Tensor
 from demo_t2v.diffusion.guidance import ContentMotionGuidance
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.diffusion.windows import average_windows
+from demo_t2v.inference.batch_calls import StepState
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
-from demo_t2v.inference.runner import Runner, StepState
+from demo_t2v.inference.runner import Runner
 from demo_t2v.weights.model import is_demo_pipeline
 
 

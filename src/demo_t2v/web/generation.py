@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
+from demo_t2v.inference.batch_calls import StepState
 from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import GeneratedVideo, Job, split_batches
@@ -23,7 +24,7 @@ from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
 )
-from demo_t2v.inference.runner import Runner, StepState
+from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
 from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
