@@ -18,6 +18,7 @@ from demo_t2v.inference.column_plans import plan_column
 from demo_t2v.inference.comparison import resolve_columns
 from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.inference.planning import plan_videos
+from demo_t2v.inference.run_labels import parse_run
 from demo_t2v.inference.sweep import Sweep
 from helpers.backbone_runs import load_runner, run, save_wan, wide_transformer
 from helpers.community_files import save_lora
@@ -63,6 +64,15 @@ def list_experts(shared, varied, model="a14b", **typed):
 def test_shared_lora_keeps_the_expert_that_its_partner_reveals():
     found = list_experts("ink-low-studio", "ink-high-studio-step00001000 ink-high-studio")
     assert found == [[LOW], [LOW, HIGH], [LOW, HIGH]]
+
+
+def test_checkpoints_of_a_run_have_the_expert_of_its_final_weights(tmp_path):
+    path = tmp_path / "ink_high_noise"
+    for seed, name in enumerate(("checkpoints/00000100", "final")):
+        save_lora(path / name / "pytorch_lora_weights.safetensors", wide_transformer(), seed)
+    config = InferenceConfig(prompt="a dog", model="a14b")
+    requests = resolve_columns(Sweep.create(config, [], parse_run(str(path))), build_jobs).requests
+    assert [[*lora.states] for each in requests for lora in each.model.loras] == [HIGH, HIGH]
 
 
 class Resolved(BaseException):

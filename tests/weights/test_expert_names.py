@@ -94,6 +94,8 @@ def test_abbreviations_name_an_expert(names: str) -> None:
         *("style_H style_L", "style-lo style-hi", "styleHi styleLo", "H_ink_e20 L_ink_e35"),
         *("ink_H/adapter ink_L/adapter", "ink_HI ink_LOW", "ink_high ink_lo", "a_H other a_L"),
         *("ink_H-step00001000 ink_L", "ink_hi/epoch-4 ink_lo/step-100", "ink_H/epoch2/a ink_L/a"),
+        *("ink_T2VHN ink_T2VLN", "ink_14BH ink_14BL", "ink_Hv2 ink_Lv2", "ink_He20 ink_Le35"),
+        *("ink_hgh ink_low", "ink_hi ink_lw"),
     ],
 )
 def test_ambiguous_pair_is_refused(names: str) -> None:
@@ -120,6 +122,7 @@ CHECKPOINTS = [
 CHECKPOINT_FOLDERS = [
     *("{}/epoch-4", "{}/step-1000", "{}/20250901_12-00-00/epoch10/adapter_model"),
     *("{}/pytorch_lora_weights", "{}/checkpoint-1000/pytorch_lora_weights"),
+    *("{}/final/weights", "{}/final-previous-1/weights", "{}/checkpoints/00000100/weights"),
 ]
 
 

@@ -14,6 +14,7 @@ The step or epoch that a trainer adds to a name does not count:
 | DiffSynth-Studio | `NAME/epoch-4`, `NAME/step-1000` |
 | diffusion-pipe | `NAME/20250901_12-00-00/epoch10/adapter_model` |
 | diffusers, SimpleTuner | `NAME/checkpoint-1000/pytorch_lora_weights` |
+| The layout of `compare --run` | `NAME/checkpoints/00001000/`, `NAME/final/` |
 """
 
 from __future__ import annotations
@@ -47,14 +48,15 @@ _BEFORE: Final = re.compile(rf"(^|(?<![a-z])({_TECHNICAL}))[\W_]*$", re.IGNORECA
 _AFTER: Final = re.compile(rf"[\W_]*($|({_TECHNICAL})(?![a-z\d]))", re.IGNORECASE)
 _CAPITALIZED: Final = re.compile(r"[\W_]*[A-Z\d]{2,}(?![a-z])")
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\dA-Z_]+")
-_HIGH_WORDS: Final = ("h", "hi", "hn", "high")
-_LOW_WORDS: Final = ("l", "lo", "ln", "low")
+_ABBREVIATED_PAIR: Final = re.compile(r"([bv]?)(?:h|hi|hn|hgh|high)([ev]?) \1(?:l|lo|ln|lw|low)\2")
+"""Matches two words, also with the letter that `14BH`, `T2VHN`, `He20` or `Hv2` adds to them."""
 _COUNTER: Final = r"steps?|epochs?|epoc|ep|e|checkpoint|ckpt|save"
 _CHECKPOINT: Final = re.compile(
     r"(?:^|[ ._-]+|(?<=[a-z])(?=[A-Z]))"
     rf"(?i:(?:{_COUNTER})[ _-]?\d+|\d+(?:[ _-]?(?:{_COUNTER}))?|final)(?![A-Za-z\d])"
 )
 """Matches a word such as `-000012`, `_e20`, `Epoch20` or `-100epoc`, with its separator."""
+_CHECKPOINTS_FOLDER: Final = re.compile(r"checkpoints?|ckpts?|final-previous-\d+", re.IGNORECASE)
 
 
 def find_lora_experts(files: Sequence[Path], requested: Sequence[str | None]) -> list[str | None]:
@@ -100,7 +102,7 @@ def find_named_expert(file: Path, others: Sequence[Path] = ()) -> str | None:
 
 def _get_names(file: Path) -> tuple[str, str]:
     """Return the name of a file, and the name of its nearest folder that is not a checkpoint."""
-    folders = (folder.name for folder in file.parents)
+    folders = (each.name for each in file.parents if not _CHECKPOINTS_FOLDER.fullmatch(each.name))
     return file.stem, next((name for name in folders if _CHECKPOINT.sub("", name)), "")
 
 
@@ -153,8 +155,8 @@ def _may_be_pair(high: Path, low: Path) -> bool:
         first, second = map(_list_words, names)
         if len(first) != len(second):
             return False
-        if differences := [(a, b) for a, b in zip(first, second, strict=True) if a != b]:
-            return [(a in _HIGH_WORDS, b in _LOW_WORDS) for a, b in differences] == [(True, True)]
+        if differences := [f"{a} {b}" for a, b in zip(first, second, strict=True) if a != b]:
+            return len(differences) == 1 and bool(_ABBREVIATED_PAIR.fullmatch(differences[0]))
     return False
 
 
