@@ -10,7 +10,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_prompt_jobs
 from demo_t2v.inference.records import RECORD_VERSION
 from demo_t2v.inference.request import resolve_request
-from demo_t2v.inference.upgrades import was_corrected
+from demo_t2v.inference.upgrades import had_other_experts, was_corrected
 from helpers.backbone_runs import save_wan, wide_transformer
 from helpers.community_files import save_lora
 from helpers.sensitive_model import save_sensitive_model
@@ -30,7 +30,9 @@ def is_outdated(model: Path, version: int, **options: Any) -> bool:
     record = request.make_record(job)
     assert record["version"] == RECORD_VERSION
     assert not was_corrected(record, request, job)
-    return was_corrected(record | {"version": version}, request, job)
+    record["version"] = version
+    record.pop("lora_experts", None)
+    return was_corrected(record, request, job) or had_other_experts(record, request)
 
 
 def test_wan_videos_from_before_0_7_are_outdated_only_with_a_lora(tmp_path: Path) -> None:

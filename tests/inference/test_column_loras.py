@@ -2,7 +2,9 @@
 
 import json
 import re
+import shutil
 from itertools import combinations
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,12 +14,13 @@ from typer.testing import CliRunner
 from demo_t2v.cli import app
 from demo_t2v.cli.videos import build_jobs
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.inference.axes import parse_axis
 from demo_t2v.inference.column_plans import plan_column
 from demo_t2v.inference.comparison import resolve_columns
 from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.inference.planning import plan_videos
+from demo_t2v.inference.request import resolve_request
 from demo_t2v.inference.run_labels import parse_run
 from demo_t2v.inference.sweep import Sweep
 from helpers.backbone_runs import load_runner, run, save_wan, wide_transformer
@@ -119,22 +122,76 @@ def test_experts_without_a_lora_option_belong_to_the_varied_loras(compare):
     assert "both set and varied" in compare(f"{low} --vary lora_expert=high,low")
 
 
-def test_comparison_replaces_videos_in_which_0_31_used_other_experts(tmp_path):
-    def plan(name):
-        sweep = Sweep.create(config, [parse_axis(f"lora={name}.safetensors,none")], None, ["lora"])
-        request = resolve_columns(sweep, build_jobs).requests[0]
-        folder = OutputFolder(tmp_path / name)
-        folder.path.mkdir()
-        (folder.path / "a.mp4").write_bytes(b"video")
-        record = request.make_record(request.jobs[0]) | {"version": 6, "file": "a.mp4"}
-        record |= {"sha256": folder.hash_file("a.mp4"), "settings_hash": "0"}
-        (folder.path / MANIFEST).write_text(json.dumps(record) + "\n", "utf-8")
-        assert not plan_videos(request, folder).missing  # `generate` keeps a finished folder
-        return [*plan_column(request, folder, {}, overwrite=False).replaced]
+def make_request(names, **options):
+    """Request a video with LoRAs that have the same weights under any names."""
+    files = [Path(f"{name}.safetensors".format(Path.cwd())) for name in names.split()]
+    for file in files:
+        file.parent.mkdir(exist_ok=True)
+        shutil.copy("hat.safetensors", file)
+    config = InferenceConfig(prompt="a dog", model="a14b", lora=[*map(str, files)], **options)
+    return resolve_request(config, build_jobs(config))
 
-    config = InferenceConfig(prompt="a dog", model="a14b", lora="ink-low-studio.safetensors")
-    assert plan("ink-high-studio-step00001000") == ["a.mp4"]
-    assert plan("ink-high-studio") == []
+
+def store_video(request, path, version):
+    """Write the output folder that a request leaves in the release with this record version."""
+    folder = OutputFolder(path)
+    (path / "a.mp4").write_bytes(b"video")
+    record = request.make_record(request.jobs[0]) | {"version": version, "file": "a.mp4"}
+    record |= {"sha256": folder.hash_file("a.mp4"), "settings_hash": "0"}
+    if version < 7:
+        del record["lora_experts"]
+    (path / MANIFEST).write_text(json.dumps(record) + "\n", "utf-8")
+    return folder
+
+
+@pytest.mark.parametrize(("suffix", "replaced"), [("-step00001000", ["a.mp4"]), ("", [])])
+def test_comparison_replaces_videos_in_which_0_31_used_other_experts(tmp_path, suffix, replaced):
+    request = make_request(f"oil_low oil_high{suffix}")
+    folder = store_video(request, tmp_path, 6)
+    assert not plan_videos(request, folder).missing  # `generate` keeps a finished folder
+    assert [*plan_column(request, folder, {}, overwrite=False).replaced] == replaced
+
+
+@pytest.mark.parametrize(
+    ("version", "before", "after", "options"),
+    [
+        (7, "oil", "oil_high_noise", {}),
+        (7, "HIGH/oil", "LOW/oil", {}),
+        (7, "oil", "oil", {"lora_expert": "low"}),
+        (6, "oil_low_noise", "oil_high_noise", {}),
+        (6, "oil_low_noise", "oil", {}),
+        (6, "styles/oil", "styles/oil_high_noise", {}),
+        (6, "HIGH/oil", "LOW/oil", {}),
+        (6, "oil", "oil", {"lora_expert": "low"}),
+    ],
+)
+def test_video_with_another_expert_is_not_finished(tmp_path, version, before, after, options):
+    folder = store_video(make_request(before), tmp_path, version)
+    request = make_request(after, **options)
+    with pytest.raises(UserError, match=r"generated with lora_expert .* Pass --overwrite"):
+        plan_videos(request, folder)
+    plan = plan_column(request, folder, {}, overwrite=False)
+    assert plan.missing
+    assert [*plan.replaced] == ["a.mp4"]
+
+
+@pytest.mark.parametrize("version", [6, 7])
+@pytest.mark.parametrize(
+    ("before", "after", "options"),
+    [
+        ("oil", "paint", {}),
+        ("oil_HN", "oil_high_noise", {}),
+        ("{}/HIGH/oil", "oil_high_noise", {}),  # the record has only `oil.safetensors`
+        ("oil_low oil_high", "oil_low oil_high-step00001000", {}),
+        ("oil_HN", "oil_HN", {"lora_expert": "high"}),
+        ("oil", "oil", {"lora_expert": "both"}),
+    ],
+)
+def test_video_with_the_same_expert_stays_finished(tmp_path, version, before, after, options):
+    folder = store_video(make_request(before), tmp_path, version)
+    request = make_request(after, **options)
+    for plan in (plan_videos(request, folder), plan_column(request, folder, {}, overwrite=False)):
+        assert (plan.missing, plan.replaced) == ([], {})
 
 
 def test_lora_on_either_expert_changes_the_pixels(files):

@@ -10,19 +10,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, count
+from typing import cast
 
 from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan, find_stored_ids, name_marker, plan_videos
-from demo_t2v.inference.records import (
-    VideoRecord,
-    find_differences,
-    get_effective_settings,
-    normalize_text,
-)
+from demo_t2v.inference.records import VideoRecord, find_differences, normalize_text
 from demo_t2v.inference.request import Request
 from demo_t2v.inference.stored_videos import StoredVideos
-from demo_t2v.inference.upgrades import had_other_experts
+from demo_t2v.inference.upgrades import get_applied_settings, had_other_experts
 
 
 def choose_ids(
@@ -164,8 +160,7 @@ def _has_derived_seed(job: Job, base_seed: int) -> bool:
 
 def _has_other_settings(record: VideoRecord, request: Request) -> bool:
     """Return True if the command that generated a video had other weights or options."""
-    command = {key: value for key, value in record.items() if key in request.shared}
-    recorded, wanted = get_effective_settings(command), get_effective_settings(request.shared)
+    command = cast(VideoRecord, {k: value for k, value in record.items() if k in request.shared})
+    recorded, wanted = (get_applied_settings(each, request) for each in (command, request.shared))
     has_other_seed = "row_seed" not in record and recorded.get("seed") != wanted["seed"]
-    differences = find_differences(recorded, wanted)
-    return has_other_seed or bool(differences) or had_other_experts(record, request)
+    return has_other_seed or bool(find_differences(recorded, wanted))

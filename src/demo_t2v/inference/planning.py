@@ -22,7 +22,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -38,7 +38,6 @@ from demo_t2v.inference.records import (
     LORA_SCALING,
     VideoRecord,
     find_differences,
-    get_effective_settings,
     get_setting,
     normalize_text,
 )
@@ -188,8 +187,8 @@ class _Match:
     @cached_property
     def settings(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """The recorded and the requested settings."""
-        wanted = self.request.make_record(self.job)
-        return get_effective_settings(self.record), get_effective_settings(wanted)
+        applied = partial(upgrades.get_applied_settings, request=self.request)
+        return applied(self.record), applied(self.request.make_record(self.job))
 
     @cached_property
     def differences(self) -> list[str]:

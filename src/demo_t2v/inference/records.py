@@ -79,6 +79,8 @@ class VideoRecord(TypedDict, total=False):
     settings: dict[str, Any]
     """The command's options that affect videos. `NAME_hash` identifies the file of `NAME`."""
     settings_hash: str
+    lora_experts: list[str]
+    """The expert that each LoRA was applied to, if the model has experts."""
     version: int
     former_defaults: list[str]
     """The settings whose defaults have changed since the video was generated. Never stored."""

@@ -117,6 +117,8 @@ def resolve_request(
         settings={**build_manifest_settings(complete, model), **(extra_settings or {})},
         version=RECORD_VERSION,
     )
+    if model.loras and model.index.get("transformer_2", [None])[0]:
+        shared["lora_experts"] = [lora.expert for lora in model.loras]
     if is_sized_by_images:  # memory is planned for the largest size
         height, width = max((job.size for job in jobs if job.size), key=prod)
         complete = complete.model_copy(update={"height": height, "width": width})

@@ -20,12 +20,11 @@ from demo_t2v.inference.records import (
     COMPARED_SETTINGS,
     ENCODING,
     VideoRecord,
-    get_effective_settings,
     identify_setting,
     normalize_text,
 )
 from demo_t2v.inference.request import Request
-from demo_t2v.inference.upgrades import was_corrected
+from demo_t2v.inference.upgrades import get_applied_settings, was_corrected
 from demo_t2v.weights.former_exports import find_export_fingerprint
 
 
@@ -127,7 +126,7 @@ def _is_video_of(record: VideoRecord, request: Request, job: Job) -> bool:
     """
     if "former_defaults" in record or was_corrected(record, request, job):
         return False
-    stored, wanted = map(get_effective_settings, (record, request.make_record(job)))
+    stored, wanted = (get_applied_settings(r, request) for r in (record, request.make_record(job)))
     config, model = request.config, request.model
     if config.dtype == "auto" and config.engine == "local":  # Ray's actors choose their own
         _, wanted["dtype"] = model.resolve_device(config.device, config.dtype)

@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from demo_t2v.backbones.specs import LTX, LTX2, is_distilled_ltx2
 from demo_t2v.config import InferenceConfig, canonicalize_keys
-from demo_t2v.config.inference import TRANSFORMERS, get_video_settings
+from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.records import (
     DEMO_FAMILY,
@@ -129,8 +130,6 @@ def was_corrected(record: VideoRecord, request: Request, job: Job) -> bool:
         return True
     if _GRID_COLUMN in job.id and record.get("seed") != job.seed:  # a column shares its seed
         return True
-    if had_other_experts(record, request):
-        return True
     if version < 6 and _was_corrected_in_version_6(request):
         return True
     if version < 5 and _was_corrected_in_version_5(request, job):
@@ -152,21 +151,61 @@ def _was_corrected_in_version_5(request: Request, job: Job) -> bool:
     return request.model.spec.family in ("LTX-Video", "LTX-2") and job.image is not None
 
 
+def get_applied_settings(record: VideoRecord, request: Request) -> dict[str, Any]:
+    """Return a record's effective settings, with the experts that its LoRAs were applied to.
+
+    It does not matter to a video whether an option or a file's name has selected them.
+    """
+    settings = get_effective_settings(record)
+    if "lora_experts" in request.shared and not settings.get("lora_expert"):
+        settings["lora_expert"] = record.get("lora_experts") or _infer_experts(record, request)
+    return settings
+
+
 def had_other_experts(record: VideoRecord, request: Request) -> bool:
-    """Return True if the record's release read other experts from the names of the LoRAs."""
-    version, model = record.get("version", 0), request.model
-    if version >= 7 or request.config.lora_expert:
+    """Return True if the record's release read other experts from the same names of the LoRAs."""
+    if "lora_experts" in record or "lora_experts" not in request.shared:
         return False
-    if not model.index.get("transformer_2", [None])[0]:
+    if record.get("settings", {}).get("lora_expert"):
         return False
-    files = [lora.file for lora in model.loras]
-    transformers = dict(zip(("high", "low"), TRANSFORMERS, strict=True))
-    for lora in model.loras:
-        named = _find_former_experts(lora.file, files, version)
-        former = {transformers[named.pop()]} if len(named) == 1 else {*TRANSFORMERS}
-        if lora.states.keys() != former:
-            return True
-    return False
+    has_same_names = _list_lora_names(record) == _list_lora_names(request.shared)
+    return has_same_names and _infer_experts(record, request) != request.shared["lora_experts"]
+
+
+def _list_lora_names(record: VideoRecord) -> list[str]:
+    value = record.get("settings", {}).get("lora") or []
+    names = value if isinstance(value, list | tuple) else [value]
+    return [get_public_name(str(name)) for name in names]
+
+
+def _infer_experts(record: VideoRecord, request: Request) -> list[str]:
+    """Return the experts of a record that lacks them. If in doubt, they are those of the request.
+
+    A record keeps only the end of an absolute path, so a renamed LoRA's folder may be unknown.
+    """
+    loras, experts = request.model.loras, [*request.shared["lora_experts"]]
+    names, current = _list_lora_names(record), _list_lora_names(request.shared)
+    if len(names) != len(current):
+        return experts
+    files = [
+        lora.file if name == own else _find_former_file(name, lora.file)
+        for name, own, lora in zip(names, current, loras, strict=True)
+    ]
+    for index, file in enumerate(files):
+        named = _find_former_experts(file, files, record.get("version", 0))
+        if named or file.parent.name or names[index] == current[index]:
+            experts[index] = named.pop() if len(named) == 1 else "both"
+    return experts
+
+
+def _find_former_file(name: str, file: Path) -> Path:
+    """Return what a recorded name tells about the former path of the LoRA that is now `file`."""
+    path = Path(name.replace("\\", "/"))
+    if path.suffix != file.suffix:  # a folder or repository, whose file is unknown
+        return Path()
+    # A longer name may be a file on the Hub, which was not in a folder named for its repository.
+    has_known_folder = len(path.parts) == 2 or path.parent.name == file.parent.name
+    return path if has_known_folder else Path(path.name)
 
 
 def _find_former_experts(file: Path, files: Sequence[Path], version: int) -> set[str]:
@@ -222,6 +261,8 @@ def is_former_result(
         former |= {"num_inference_steps", "guidance_scale", "negative_prompt"}
     if record.get("version", 0) < 4 and _had_shift_of_480p(record, request):
         former.add("flow_shift")
+    if "lora_expert" in differences and had_other_experts(record, request):
+        former.add("lora_expert")
     has_distillation_lora = any(is_distillation_lora(lora.file) for lora in request.model.loras)
     recognized_since = 6 if has_distillation_lora else 5
     if record.get("version", 0) < recognized_since and request.model.checkpoint_defaults:

@@ -45,6 +45,7 @@ class ValidatedLora:
 
     file: Path
     strength: float
+    expert: str
     states: Mapping[str, Mapping[str, torch.Tensor]]
     """The peft state dict of each component that the LoRA applies to."""
 
@@ -76,7 +77,7 @@ def find_custom_weights(
     loras = []
     for options, file, expert in zip(config.loras, lora_files, experts, strict=True):
         states = _read_lora(model_name, file, expert, networks, has_strength)
-        loras.append(ValidatedLora(file, options.strength, states))
+        loras.append(ValidatedLora(file, options.strength, expert, states))
     paths = {
         name: find_file(source, "transformer file", (), (".gguf", ".safetensors"))
         for name, source in config.transformer_files.items()
