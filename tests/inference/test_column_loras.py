@@ -89,9 +89,8 @@ def compare(monkeypatch):
     def stop(*args):
         raise Resolved(resolve_columns(*args).requests)
 
-    def run_command(words):
-        varied = "lora=none,ink-high-studio.safetensors,dog.safetensors"
-        command = ["compare", "a dog", "--model", "a14b", "--vary", varied]
+    def run_command(words, varied="--vary lora=none,ink-high-studio.safetensors,dog.safetensors"):
+        command = ["compare", "a dog", "--model", "a14b", *varied.split()]
         try:
             result = CliRunner().invoke(app, [*command, *words.split()])
         except Resolved as resolved:
@@ -111,6 +110,15 @@ def test_varied_loras_on_different_experts_are_refused_until_the_user_chooses(co
     common, own = re.findall("`(.*?)`", error)
     assert compare(f"{words} {common}") == [[LOW], [LOW, HIGH], [LOW, HIGH]]
     assert compare(f"{words} {own}") == [[LOW], [LOW, HIGH], [LOW, BOTH]]
+
+
+def test_runs_on_different_experts_are_refused_until_the_user_chooses(compare):
+    for seed, name in enumerate(("cat_HIGH", "owl")):
+        save_lora(Path(name, "final/pytorch_lora_weights.safetensors"), wide_transformer(), seed)
+    runs = "--run cat_HIGH --run owl"
+    common, own = re.findall("`(.*?)`", compare("", runs))
+    assert compare(common, runs) == [[HIGH], [HIGH]]
+    assert compare(own, runs) == [[HIGH], [BOTH]]
 
 
 def test_experts_without_a_lora_option_belong_to_the_varied_loras(compare):

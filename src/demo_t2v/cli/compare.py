@@ -41,7 +41,6 @@ from demo_t2v.core.limits import MAX_COMPARED_COLUMNS
 from demo_t2v.core.messages import escape_control_characters, truncate_text
 from demo_t2v.core.path_checks import check_folder_writable, check_path_valid, make_folder
 from demo_t2v.inference.axes import UNSET, Axis, RunValue, parse_axis
-from demo_t2v.inference.column_loras import assign_experts
 from demo_t2v.inference.comparison import Comparison, resolve_columns
 from demo_t2v.inference.run_labels import RunArgument, parse_run
 from demo_t2v.inference.storage import is_local_folder
@@ -109,13 +108,17 @@ def compare(
     if get_world_size() > 1:
         raise UserError("`compare` runs in one process. To use several GPUs, pass --engine ray.")
     networks = pop_metric_options(options)
-    axes = _move_experts_to_axes([_parse_axis(text) for text in vary or []], words or [], options)
+    axes, experts = [_parse_axis(text) for text in vary or []], []
+    varies_lora = any(axis.key == "lora" for axis in axes)  # this replaces a config file's LoRA
+    if varies_lora or len(run or []) > 1:
+        experts = _pop_varied_experts(None if varies_lora else config, words or [], options)
     settings = build_inference_config(config, words or [], prompt, options | {"out": out})
     with ExitStack() as stack:
         with progress_bar("preparing", None):
             runs = [parse_run(text) for text in run or []]
             compared, training = _read_runs(runs, has_real=real is not None)
-            sweep = Sweep.create(settings, axes, compared, list_typed_keys(words or [], options))
+            typed = list_typed_keys(words or [], options)
+            sweep = Sweep.create(settings, axes, compared, typed, experts)
             folder = _choose_folder(settings, sweep)
             _check_folder(folder, runs, real)
             read = cache(read_prompt_file)  # stdin can be read only once
@@ -139,16 +142,15 @@ def _parse_axis(text: str) -> Axis:
     return parse_axis(f"{normalize_flag(name.strip().lstrip('-'))}{equals}{rest}")
 
 
-def _move_experts_to_axes(
-    axes: list[Axis], words: list[str], options: dict[str, Any]
-) -> list[Axis]:
-    """Remove each --lora-expert that has no --lora from `options`, and give it to a varied LoRA."""
-    experts = options.get("lora_expert")
-    if not experts or all(axis.key != "lora" for axis in axes):
-        return axes
-    count = len(build_inference_config(None, words, None, {"lora": options["lora"]}).loras)
+def _pop_varied_experts(
+    config: Path | None, words: list[str], options: dict[str, Any]
+) -> list[str]:
+    """Remove and return each --lora-expert beyond those for the LoRAs that all columns have."""
+    if not (experts := options.get("lora_expert")):
+        return []
+    count = len(build_inference_config(config, words, None, {"lora": options["lora"]}).loras)
     options["lora_expert"] = experts[:count]
-    return assign_experts(axes, experts[count:]) if experts[count:] else axes
+    return [*experts[count:]]
 
 
 def _read_runs(

@@ -17,6 +17,7 @@ from demo_t2v.core.limits import MAX_COMPARED_COLUMNS, MAX_VIDEOS
 from demo_t2v.core.messages import inform
 from demo_t2v.inference.axes import Axis, AxisValue, RunValue
 from demo_t2v.inference.column_loras import (
+    assign_experts,
     check_varied_experts,
     list_experts,
     share_distilled_settings,
@@ -69,12 +70,14 @@ class Sweep:
         varied: Sequence[Axis],
         run: RunArgument | Sequence[RunValue] | None = None,
         typed: Collection[str] = (),
+        experts: Sequence[str] = (),
     ) -> Self:
         """Combine the `varied` options with the base and the snapshots of a training `run`.
 
         If `run` lists several runs, each contributes its latest weights instead.
         `typed` lists the keys of `config` that come from the command line. A varied option replaces
         only the value of a config file. Any other LoRA of `config` stays in every column.
+        `experts` has one expert for all varied LoRAs, or one for each.
 
         Raises:
             UserError: If the axes conflict with each other or with a typed option, if they have too
@@ -87,6 +90,9 @@ class Sweep:
             run_axis = _make_runs_axis(run, config, varied)
         axes = [run_axis, *varied] if run_axis else [*varied]
         _check_axes(axes, run_axis)
+        if experts:
+            axes = assign_experts(axes, experts)
+            run_axis = axes[0] if run_axis else None
         replaced = {key for axis in varied for key in axis.replaced_keys}
         allowed: Collection[str] = ()
         if lora_axis := next((axis for axis in axes if axis.key == "lora"), None):
@@ -124,7 +130,7 @@ class Sweep:
         if self._shared_loras:
             configs = [_prepend_loras(config, self.config) for config in configs]
             configs = share_experts(configs, len(self._shared_loras))
-        if any(axis.key == "lora" and axis is not self.run for axis in self.axes):
+        if any(axis.key == "lora" for axis in self.axes):
             check_varied_experts([configs[index] for index in by_name], self._shared_loras)
         if any(axis.key == "lora_strength" for axis in self.axes):
             configs = share_distilled_settings(configs)
