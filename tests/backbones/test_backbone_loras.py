@@ -307,10 +307,11 @@ def test_manifest_records_each_lora(root: Path, caplog: pytest.LogCaptureFixture
     assert len(set(settings["lora_hash"].split())) == 2
     shutil.copy(root / "low.safetensors", root / "renamed.safetensors")
     assert json.loads(generate("renamed", *experts, *strengths).stdout)["skipped"] == 1
+    assert json.loads(generate("low", *strengths).stdout)["skipped"] == 1
     for key, low, flags in (
         ("lora [", "style", (*experts, *strengths)),
         ("lora_strength", "low", experts),
-        ("lora_expert", "low", strengths),
+        ("lora_expert", "renamed", strengths),
     ):
         done = generate(low, *flags)
         assert done.returncode == 2
