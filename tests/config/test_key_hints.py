@@ -97,6 +97,11 @@ def test_only_keys_of_the_task_and_dataset_type_are_named(config):
         assert not re.search("unknown key|not a mapping", get_error(config, key))
 
 
+def test_override_for_a_list_of_datasets_names_the_fix():
+    error = get_error("mixed", "train_dataset.time_columns")
+    assert "Set `time_columns` in its entries in the config file" in error
+
+
 def test_hint_in_a_list_of_datasets_follows_the_type_of_its_entry():
     datasets = [{"type": "toys"}, FOLDER | {"fps": 8}]
     with pytest.raises(ConfigError, match=r"did you mean train_dataset\.1\.sample_fps\?"):
