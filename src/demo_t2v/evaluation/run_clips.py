@@ -137,9 +137,8 @@ def _open_dataset(
     try:
         videos = list_videos(dataset)
     except AmbiguityError:  # a run that was not asked has trained on whole videos
-        videos = list_videos(
-            dataset.model_copy(update={"time_columns": dataset.time_columns or "none"})
-        )
+        answer = {"time_columns": dataset.time_columns or "none"}
+        videos = list_videos(dataset.model_copy(update=answer))
     return len(videos), partial(_read_row, videos, sampling, dataset.aspect_ratio_buckets)
 
 
