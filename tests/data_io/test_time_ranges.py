@@ -56,6 +56,7 @@ TABLES = [
     "file,start_frame,end_frame,caption / @,0,24,night / @,24,60,day",
     "file,start_ms,end_ms,caption / @,0,3000,night / @,3000,7500,day",
     "file,Start (ms),End (ms),caption / @,0,3000,night / @,3000,7500,day",
+    "file,start_time_rel,end_time_rel,caption / @,0,3,night / @,3,7.5,day",
     "file,clip_start,clip_end,caption / @,0,3,night / @,3,7.5,day",
     "file,narration_start_sec,narration_end_sec,caption / @,0,3,night / @,3,7.5,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",

@@ -68,7 +68,7 @@ class UnreadNumbers(NamedTuple):
     numbers: tuple[float, ...]
     """The sorted numbers, if there are enough for a range."""
     time: str
-    """A column that holds one time and is named like one, if any."""
+    """A column that is named like a time, a start or a range and holds one, if any."""
 
 
 class VideoCaptionPair(NamedTuple):

@@ -23,15 +23,17 @@ UNITS: Final = {"s": 1, "ms": 1000, "us": 1_000_000, "frames": 1}
 """The divisor that converts each unit to seconds or frames."""
 
 TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)|^ts$")
-OTHER_UNIT: Final = re.compile(r"micro|nano|(?<![a-z])([un]s|min(ute)?s?|hours?)(?![a-z:])")
+OTHER_UNIT: Final = re.compile(r"micro|nano|(?<![a-z])([un]s|min(ute)?s?|hours?|pct)(?![a-z:])")
 _TIME_NAME: Final = re.compile(
     r".*(frame|milli|(?<![a-z])(sec|ms(ec)?(?![a-z]))).*|(.*_(?=.*time))?([\W_]|start|begin|end"
     r"|stop|time|stamp|code|cut|span|segment|range|action|caption|clip|event|scene|shot|video"
     r"|source|orig(inal)?|offset|sec(ond)?|(h+:)?mm:ss|ms(ec)?|at|in|s|t)+"
+    r"|.*time(stamp)?_(str|realigned|rel(ative)?|abs(olute)?|raw|float)"
 )
 """Matches `clip_start` or `narration_start_sec`, but not `age_range` or `start_time_ticks`."""
 LENGTH_NAME: Final = re.compile(
-    r"(.*_)?(duration|dur|length|len)([\W_].*)?|((n|nb|num|total)_?)?(frames|seconds)|frame_count"
+    r"(.*_|video|clip)?(duration|dur|length|len|runtime)([\W_].*|seconds)?|frames?_?count"
+    r"|((n|nb|num|total|video)_?)?(frames|seconds)"
 )
 _DURATION_NAME: Final = re.compile(r"duration[\W_]*(s|secs?|seconds|ms|frames)?\W*")
 START: Final = re.compile("start|begin")
@@ -81,7 +83,8 @@ class TimeColumns:
     def parse(self, cells: Sequence[Any]) -> list[TimeRange]:
         """Return the ranges in a row's cells, or `[UNREADABLE]`. Empty cells give no range."""
         texts = [format_path(cell) for cell in cells]
-        if all(map(self._lacks_time, texts[:1] if self.has_length else texts)):
+        filled = [t for t in (texts[:1] if self.has_length else texts) if t.lower() not in _NO_TIME]
+        if not filled or (not self.is_declared and all(map(DATE.match, filled))):
             return []
         try:
             pairs = zip(*self._split(texts), strict=True)
@@ -99,16 +102,13 @@ class TimeColumns:
             "whole videos, set `time_columns` to none."
         )
 
-    def _lacks_time(self, text: str) -> bool:
-        return text.lower() in _NO_TIME or (not self.is_declared and bool(DATE.match(text)))
-
     def _split(self, texts: Sequence[str]) -> list[list[str]]:
         """Return the starts and the ends in a row's cells."""
         if len(texts) == 2:
             return [re.findall(r"""[^\s,'"\[\]]+""", t) if t[:1] == "[" else [t] for t in texts]
         text = re.sub(r"(?<=\d)\s+(?=m?s\b)", "", texts[0])
         if self.is_declared and "{" in text:  # such as {"start_sec": 2, "end_sec": 4}
-            keys = (rf"""['"](?:{key})\w*['"]: *""" for key in ("start|begin", "end|stop"))
+            keys = (rf"""(?i)['"](?:{key})\w*['"]: *""" for key in ("start|begin", "end|stop"))
             sides = [re.findall(key + r"""['"]?([^'",}]*)""", text) for key in keys]
             return sides if len(sides[0]) == text.count("{") else [[], []]
         if self.is_declared and not re.search(rf"(?<!:){_DASH}", text):
@@ -155,7 +155,7 @@ class TimeColumns:
 
 def get_unit(name: str) -> str:
     """Return the unit that a column's name implies."""
-    if re.search("frame|idx|index|^cut$", name):  # `cut` as in Open-Sora-Plan
+    if re.search("frame|(?<!sec_)(idx|index)|^cut$", name):  # `cut` as in Open-Sora-Plan
         return "frames"
     if re.search(r"micro|\u03bcs|(?<![a-z])us(ec)?(?![a-z])", name):
         return "us"

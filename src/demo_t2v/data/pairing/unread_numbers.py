@@ -27,17 +27,21 @@ from demo_t2v.data.video.sampling import TimeRange
 
 _WEBVID: Final = {"videoid", "name", "page_idx", "page_dir", "duration", "contenturl"}
 _OPENVID: Final = {"aesthetic_score", "temporal_consistency_score", "frame", "fps", "seconds"}
-_EXEMPT_NAME: Final = re.compile(
-    r"^ignored_|(^|_)(hw|wh|dims?|ratio)$|size|resolution|shape|aspect"
-)
-_TEXT_NAME: Final = re.compile(r"(cap|caption|prompt|description|sentence|text|title|^name)s?$")
-_OTHER_NAME: Final = re.compile(
-    r"(?!.*(start|begin|end|stop|frame_?id)|(.*_)?(from|to|first|last)(_|$))"
-    r"(.*(score|rating|fps|rate|width|height|date|year|seed|(?<!m)ids?|key|hash|url|label|class"
-    r"|category|quality|bytes)|score_.*|index|unnamed:_0|aes|flow|motion|[hw])"
-)
-"""Matches the name of a column whose single values are not times."""
-_SECOND_NAME: Final = re.compile(r"end|stop|last|dur|len|num_|(^|_)(to|out)(_|$)")
+_NO_BOUND: Final = r"(?!.*(start|begin|end|stop|frame_?i)|(.*_)?(from|to|in|out|first|last)(_|$))"
+_ROLES: Final = {
+    "exempt": r"ignored_.*|.*aspect.*|"
+    rf"{_NO_BOUND}((.*_)?(hw|wh|dims?|ratio)|.*(size|resolution|shape).*)",
+    "text": r".*(cap|caption|prompt|description|sentence|(?<!con)text|title)s?|names?",
+    "first": r"(t_?|time_?|frame_?)?(from|in|(?<!^)[01])(_?(time|frame|sec|ms))?",
+    "range": r"((relevant|time|frame|clip|video)_?)?(window|moment|interval|segments|time)s?"
+    r"(_(s|secs?|seconds|ms|frames))?",
+    "length": times.LENGTH_NAME.pattern,
+    "other": rf"{_NO_BOUND}(.*(rating|rate|date|year|seed|(?<!m)ids?|idx|index|key|hash|url|label"
+    r"|class|category|quality|bytes)|.*(score|aesthetic|fps|width|height).*|unnamed:_0|aes|flow"
+    r"|motion|[hw])",
+}
+"""Names by role. `first` is a start if it has a partner. Single `other` values are not times."""
+_SECOND_NAME: Final = re.compile(r"end|stop|last|dur|len|num_|(^|_)(to|out|t?[12])(_|$)")
 _LIKELY_NAME: Final = re.compile(rf"start|begin|from|first|^in|set$|time|{_SECOND_NAME.pattern}")
 _ONE_TIME: Final = re.compile(r"-?\d*(:[0-5]\d){0,2}([.,]\d+)?\s*m?s?|PT[\d.HMS]+")
 _UNIT_WORD: Final = r"(?:to|sec(?:ond)?s?|min(?:ute)?s?|frames?|[mu]?s|[hmfe\u79d2\u5206])"
@@ -50,8 +54,7 @@ _NUMBER: Final = re.compile(r"\d+(?:\.\d+)?")
 _MAX_SHORT_SECONDS: Final = 5
 _MAX_OPENED_VIDEOS: Final = 200
 _MAX_KEPT_ROWS: Final = 5000
-_Measure = Callable[[Path], tuple[float, int, Fraction]]
-"""Returns a file's aspect ratio, frame count and frame rate, which is 0 for an image."""
+_Measure = Callable[[Path], tuple[float, int, Fraction]]  # aspect ratio, frame count and rate
 
 
 def select_unread_columns(header: Sequence[str], path: Sequence[str]) -> dict[int, str]:
@@ -60,21 +63,15 @@ def select_unread_columns(header: Sequence[str], path: Sequence[str]) -> dict[in
         return {}
     exempt = {*path} if "2" in header else {*path, "1"}  # the unnamed index of pandas
     exempt.update(*(known for known in (_WEBVID, _OPENVID) if len(known - {*header}) <= 1))
-    return {i: n for i, n in enumerate(header) if n not in exempt and not _EXEMPT_NAME.search(n)}
+    return {i: n for i, n in enumerate(header) if n not in exempt and _get_role(n) != "exempt"}
 
 
 @cache
 def _get_role(name: str) -> str:
     start = re.sub(r"(start|begin)_?(idx|index)|onset|offset", "start", name)
-    if times.START.search(start) and times.is_time_name(start):
-        return "start"
-    if _TEXT_NAME.search(name):
-        return "text"
-    if times.LENGTH_NAME.fullmatch(name):
-        return "length"
-    if _OTHER_NAME.fullmatch(name):
-        return "other"
-    return "time" if times.TIME_COLUMN.search(name) else ""
+    is_start = times.START.search(start) and times.is_time_name(start)
+    default = "start" if is_start else "time" if times.TIME_COLUMN.search(name) else ""
+    return next((role for role, names in _ROLES.items() if re.fullmatch(names, name)), default)
 
 
 def find_unread_numbers(
@@ -87,14 +84,21 @@ def find_unread_numbers(
         if (role == "text" and "{" not in text[:2]) or (role == "other" and text[:1] not in "[({"):
             continue
         if values := _list_numbers(text, name):
-            found[name], is_one_time = text, bool(_ONE_TIME.fullmatch(text))
+            found[name], is_one_time = text, _is_one_time(text, name)
             numbers += values[-1:] if is_one_time and role in ("start", "length") else values
             has_only_lengths &= role == "length" and is_one_time
-            if role in ("start", "time") and _get_role(time) != "start" and is_one_time:
+            is_time = role in ("start", "time") if is_one_time else role == "range"
+            if role == "first" and is_one_time:
+                is_time = any(_SECOND_NAME.search(n) for n in columns.values() if n != name)
+            if is_time and _get_role(time) not in ("start", "first"):
                 time = name
     if len(numbers) < 2 or has_only_lengths:
         numbers = []
     return UnreadNumbers(where, found, (*sorted(numbers),), time) if numbers or time else None
+
+
+def _is_one_time(text: str, name: str) -> bool:
+    return bool(_ONE_TIME.fullmatch(text)) and (":" not in text or times.get_unit(name) == "s")
 
 
 def _list_numbers(text: str, name: str) -> list[float]:
@@ -127,7 +131,7 @@ class UnreadNumberCheck:
         """Note a row of the video `key`."""
         hashes = hash(row.numbers), hash(row.cells.get(row.time))
         first = self._first.setdefault(hash(key), hashes)
-        if row.time and first[1] != hashes[1]:
+        if row.time and first[1] != hashes[1] and _get_role(row.time) not in ("first", "range"):
             self._problem = self._problem or (f"The rows of {key} have different times", row)
         is_new = first is hashes or first != hashes
         if is_new and self._random.random() * self._step < 1 and (row.numbers or _parse_start(row)):
@@ -137,14 +141,12 @@ class UnreadNumberCheck:
 
     def ask(self, folder: Path, measure: _Measure, has_ranges: bool) -> None:
         """Raise AmbiguityError if a row needs an answer. Other rows may have ranges."""
-        if problem := self._problem or self._check_videos(folder, measure):
-            raise _make_question(*problem, has_ranges)
-
-    def _check_videos(self, folder: Path, measure: _Measure) -> tuple[str, UnreadNumbers] | None:
+        if self._problem:
+            raise _make_question(*self._problem, has_ranges)
         keys = dict.fromkeys(key for key, *_ in self._rows)
         files = [(key, file) for key in keys if (file := find_video(folder, key)).exists()]
         if not files and self._step > 1:  # other rows may still have videos
-            return "The sampled videos are missing", self._rows[0][1]
+            raise _make_question("The sampled videos are missing", self._rows[0][1], has_ranges)
         videos = {}
         for index in np.linspace(0, len(files) - 1, min(len(files), _MAX_OPENED_VIDEOS), dtype=int):
             with suppress(VideoError, OSError):  # training reports unusable videos
@@ -154,23 +156,27 @@ class UnreadNumberCheck:
             _, frames, rate = videos[key]
             seconds = float(frames / rate) if rate else 0
             if row.numbers and seconds > _MAX_SHORT_SECONDS:
-                return f"{key} lasts {seconds:.1f} s", row
-            fits = row.numbers and max(row.numbers[0], row.numbers[1] - 1) < seconds
+                raise _make_question(f"{key} lasts {seconds:.1f} s", row, has_ranges)
+            units = {times.get_unit(n) for n in row.cells if _get_role(n) != "length"} | {"s"}
+            scale = max(rate if unit == "frames" else times.UNITS[unit] for unit in units)
+            fits = row.numbers and max(row.numbers[0], row.numbers[1] - scale) < seconds * scale
             if fits and key in differing:  # an end may be rounded up by a second
-                return f"The rows of {key} have different numbers", row
+                raise _make_question(f"The rows of {key} have different numbers", row, has_ranges)
             if start := _parse_start(row):
                 starts += 1
                 if start.start < (frames if start.in_frames else seconds):
                     inside.append((f"The row has a start that lies inside {key}", row))
         # Clips that are already cut have the starts of their sources, of which many lie outside.
-        return inside[0] if inside and len(inside) >= 0.9 * starts else None
+        if inside and len(inside) >= 0.9 * starts:
+            raise _make_question(*inside[0], has_ranges)
 
 
 def _parse_start(row: UnreadNumbers) -> TimeRange | None:
     """Return a row's start, unless it is frame 1 or about 0, as ffprobe reports for whole files."""
-    if _get_role(row.time) != "start":
+    if (role := _get_role(row.time)) in ("", "time"):
         return None
-    found = times.TimeColumns((), times.get_unit(row.time)).parse([row.cells[row.time], ""])
+    cells = [row.cells[row.time]] if role == "range" else [row.cells[row.time], ""]
+    found = times.TimeColumns((), times.get_unit(row.time)).parse(cells)
     return next((each for each in found if each.start > (1 if each.in_frames else 0.1)), None)
 
 
@@ -178,14 +184,14 @@ def _make_question(reason: str, row: UnreadNumbers, has_ranges: bool) -> Ambigui
     """Build the error that shows a row's numbers and the possible answers."""
     cells = ", ".join(f"`{n}` is {quote_value(truncate_text(t, 40))}" for n, t in row.cells.items())
     names = sorted(row.cells, key=lambda n: (_get_role(n) == "other", not _LIKELY_NAME.search(n)))
-    singles = [name for name in names if _ONE_TIME.fullmatch(row.cells[name])]
+    singles = [name for name in names if _is_one_time(row.cells[name], name)]
     options = [f"{name}:{times.get_unit(name)}" for name in names if name not in singles]
     if len(singles) > 1:
         start, end = sorted(singles[:2], key=lambda name: bool(_SECOND_NAME.search(name)))
         sign = "+" if _get_role(end) == "length" else ","
         options.insert(0, f"{start}{sign}{end}:{times.get_unit(start)}")
     elif singles and ":" in row.cells[singles[0]] and _get_role(singles[0]) != "start":  # `0:40`
-        options.append(f"{singles[0]}:{times.get_unit(singles[0])}")
+        options.append(f"{singles[0]}:s")
     flags = [f"`{join_command(['--time-columns', o])}`" for o in options[:3] or ["START,END:s"]]
     # `none` would also drop the ranges of the other rows.
     whole = "prefix these columns with `ignored_`" if has_ranges else "pass `--time-columns none`"
