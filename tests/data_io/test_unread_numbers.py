@@ -371,3 +371,12 @@ def test_shards_are_written_only_after_an_answer(folder, tmp_path):
     assert not (tmp_path / "out").exists()
     assert "times in `a`, `b`" in run(tmp_path, *words, "--time-columns", "a,b:s").stderr
     assert b"caption_time_range" in (tmp_path / "out/00000.tar").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("columns", "row"), [("start_min,end_min", [0.1, 0.2]), ("range_minutes", ["0.1-0.2"])]
+)
+def test_question_does_not_offer_to_read_minutes_as_seconds(open_rows, columns, row):
+    with pytest.raises(ClipError, match="convert other units") as error:
+        open_rows(columns, row)
+    assert list_answers(error.value) == ["START,END:s", "none"]

@@ -281,6 +281,19 @@ def test_finished_run_is_not_asked_for_time_columns():
     assert len(find_run_references(record_run(FOLDER)).clips) == 1
 
 
+def test_finished_run_that_would_be_asked_never_loses_its_ranges(caplog):
+    Path("clips").mkdir()
+    for name in "ab":
+        write_video(slide(1, 12), Path(f"clips/{name}.mp4"), 2)
+    rows = "file_name,caption,start,end,x,y\na.mp4,left,,,2,3\nb.mp4,left,1,4,2,3"
+    Path("clips/metadata.csv").write_text(rows)
+    run = record_run(FOLDER)
+    assert find_run_references(run) is None
+    assert "ignored_" in caplog.text
+    Path("clips/metadata.csv").write_text(rows.replace("x,y", "ignored_x,ignored_y"))
+    assert len(find_run_references(run).clips) == 2
+
+
 def test_run_from_scratch_uses_its_decoded_clips():
     write_clips("videos", slide(1, 8), slide(1, 8, seed=1))
     decode_videos(VideoClips("videos", "videos", frames=4, fps=4, resolution=32), Path("clips"))

@@ -35,7 +35,7 @@ from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.training.config import DecodedDatasetConfig, FolderDatasetConfig
 from demo_t2v.training.config_record import read_history, read_recorded_config
 from demo_t2v.training.data.fingerprints import fingerprint_dataset
-from demo_t2v.training.data.sources import list_videos
+from demo_t2v.training.data.sources import iter_pairs, list_videos
 
 _Dataset = FolderDatasetConfig | DecodedDatasetConfig
 _DATASET_TYPES: Final[dict[str, type[_Dataset]]] = {
@@ -137,6 +137,8 @@ def _open_dataset(
     try:
         videos = list_videos(dataset)
     except AmbiguityError:  # a run that was not asked has trained on whole videos
+        if any(pair.time_range for pair in iter_pairs(dataset)):
+            raise  # `none` would drop the ranges of the other rows
         answer = {"time_columns": dataset.time_columns or "none"}
         videos = list_videos(dataset.model_copy(update=answer))
     return len(videos), partial(_read_row, videos, sampling, dataset.aspect_ratio_buckets)

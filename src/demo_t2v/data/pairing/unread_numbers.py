@@ -192,12 +192,13 @@ def _make_question(reason: str, row: UnreadNumbers, has_ranges: bool) -> Ambigui
         options.insert(0, f"{start}{sign}{end}:{times.get_unit(start)}")
     elif singles and ":" in row.cells[singles[0]] and _get_role(singles[0]) != "start":  # `0:40`
         options.append(f"{singles[0]}:s")
+    options = [o for o in options if not (o.endswith(":s") and times.OTHER_UNIT.search(o[:-2]))]
     flags = [f"`{join_command(['--time-columns', o])}`" for o in options[:3] or ["START,END:s"]]
     # `none` would also drop the ranges of the other rows.
     whole = "prefix these columns with `ignored_`" if has_ranges else "pass `--time-columns none`"
     return AmbiguityError(
         f"{row.where}: {reason}, and these cells may hold a time range: {cells:.400}.",
-        remedy=f"To train on time ranges, pass {' or '.join(flags)} (units: "
-        f"{', '.join(times.UNITS)}). To use whole videos, or to continue a run that has trained on "
-        f"this table, {whole}. If a config has several datasets, set this one's `time_columns`.",
+        remedy=f"To train on time ranges, pass {' or '.join(flags)} (convert other units to "
+        f"one of: {', '.join(times.UNITS)}). To use whole videos, or to continue a run on this "
+        f"table, {whole}. If a config has several datasets, set this one's `time_columns`.",
     )
