@@ -172,6 +172,13 @@ def find_differences(
     return [key for key, values in pairs if len(values - {None}) > 1]
 
 
+def is_same_video(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return True if two records describe the same job, settings and record version."""
+    if any(first.get(key) != second.get(key) for key in ("id", "prompt", "seed", "version")):
+        return False
+    return not find_differences(get_effective_settings(first), get_effective_settings(second))
+
+
 def get_setting(settings: Mapping[str, Any], key: str) -> Any:
     """Return a setting, or its default if the record predates the option."""
     return settings.get(key, _get_defaults().get(key))
