@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.web import server
@@ -55,6 +56,10 @@ def get_result(page):
     return page.requests.visitors[KEY].history.results[0]
 
 
+def list_saved_names(page):
+    return [file.path.name for file in get_result(page).saved_files]
+
+
 @pytest.mark.parametrize("tab", TABS)
 def test_saved_videos_equal_those_of_the_displayed_command(session, model, tmp_path, tab):
     page = create_page(session, PRIVATE)
@@ -70,8 +75,11 @@ def test_saved_videos_equal_those_of_the_displayed_command(session, model, tmp_p
         reproduced += [read_video(tmp_path / file)[0].tobytes() for file in files]
     shown = [read_video(files.mp4)[0].tobytes() for files in result.videos]
     assert {*saved, *shown} <= {*reproduced}
-    assert {*result.saved_names} == {file.name for file in DEFAULT_FOLDER.glob("*.mp4")}
-    assert [files.mp4.name for files in result.videos] == result.saved_names[: len(shown)]
+    names = list_saved_names(page)
+    assert {*names, MANIFEST} == {file.name for file in DEFAULT_FOLDER.iterdir()}
+    assert [files.mp4.name for files in result.videos] == names[: len(shown)]
+    assert names[-1].endswith(".webp") == (tab in ("compare", "attention"))
+    assert {file.suffix for file in find_clips(list_dataset_files(DEFAULT_FOLDER))} == {".mp4"}
     assert bool([*DEFAULT_FOLDER.glob("grid*.mp4")]) == (tab == "grid")
 
 
@@ -84,13 +92,72 @@ def test_random_seeds_are_recorded_and_no_video_is_replaced(session):
     assert [record["seed"] for record in read_records().values()] == [seed, seed]
 
 
-@pytest.mark.parametrize("tab", ["generate", "grid"])
+@pytest.mark.parametrize("tab", ["generate", "compare", "grid"])
 def test_a_repeated_request_leaves_the_folder_unchanged(session, tab):
     page, contents = create_page(session, PRIVATE), []
     for _ in range(2):
         assert "Saved in" in submit(page, tab, "a car", "it falls", seed=3)
         contents.append({file: file.read_bytes() for file in DEFAULT_FOLDER.iterdir()})
     assert contents[0] == contents[1]
+
+
+@pytest.mark.parametrize("deleted", [0, 1])
+@pytest.mark.parametrize(
+    ("tab", "change", "suffixes"),
+    [
+        ("compare", {"seed": 31}, ["-seed-31"] * 2),
+        ("compare", {"num_inference_steps": 2}, ["-steps-2"] * 2),
+        ("grid", {"seed": 31}, ["-seed-31"] * 2),
+        ("generate", {"seed": 31}, ["-seed-31", "-seed-32"]),
+    ],
+)
+def test_all_videos_get_a_suffix_if_one_name_is_taken(session, tab, change, suffixes, deleted):
+    page = create_page(session, PRIVATE)
+    form, options = (tab, "a car", "it falls\nit grows"), {"seed": 7, "repeat_times": 2}
+    submit(page, *form, **options)
+    first = [DEFAULT_FOLDER / name for name in read_records()]
+    first[deleted].unlink()
+    submit(page, *form, **options | change)
+    expected = [f"{file.stem}{suffix}.mp4" for file, suffix in zip(first, suffixes, strict=True)]
+    assert [*OutputFolder(DEFAULT_FOLDER).read_records()][2:] == expected
+
+
+def test_the_motion_of_one_row_does_not_name_the_other_rows(session):
+    page = create_page(session, PRIVATE)
+    for motion in ("it grows", "it spins"):
+        submit(page, "grid", "a car", f"it falls\n{motion}", seed=7)
+    _, *cells = list_saved_names(page)
+    (suffix,) = {name.partition("a-car-0")[2] for name in cells}
+    assert re.fullmatch(r"-[0-9a-f]+\.mp4", suffix)
+
+
+def test_a_new_video_does_not_inherit_the_figure_of_a_deleted_one(session):
+    page = create_page(session, PRIVATE)
+    submit(page, "attention", seed=7)
+    (DEFAULT_FOLDER / list_saved_names(page)[0]).unlink()
+    submit(page, "attention", seed=31)
+    assert list_saved_names(page) == [f"1-a-car-falls-0-seed-31.{kind}" for kind in ("mp4", "webp")]
+
+
+def test_the_page_names_only_the_files_that_are_still_saved(session):
+    page = create_page(session, PRIVATE)
+    submit(page, "compare", seed=7)
+    off, on, figure = list_saved_names(page)
+    content = (DEFAULT_FOLDER / off).read_bytes()
+
+    def render():
+        html = "".join(map(str, page.requests.refresh(HTTP, KEY).values()))
+        return html, re.findall('"file-name">(.*?)<', html)
+
+    (DEFAULT_FOLDER / off).write_bytes(b"another video")
+    html, names = render()
+    assert names == [on, figure]
+    assert "Part of this result is no longer in outputs/web." in html
+    assert "All videos" not in html
+    (DEFAULT_FOLDER / off).write_bytes(content)
+    html, names = render()
+    assert names == [off, on, figure]
+    assert "Saved in outputs/web" in html
 
 
 def test_a_corrected_video_is_saved_next_to_that_of_an_earlier_release(model, tmp_path):

@@ -136,9 +136,9 @@ def test_the_help_of_speed_says_who_accepts_numbers(selector):
 def test_the_attention_figure_names_both_prompts(model, tmp_path, monkeypatch):
     draw = Mock(wraps=draw_attention)
     monkeypatch.setattr(generation, "draw_attention", draw)
-    submit(open_page(model, tmp_path, None), "attention", "a car", "it falls")
+    submit(open_page(model, tmp_path, None), "attention", "a car", "it falls", speed="slow")
     *arguments, titles = draw.call_args.args
-    assert titles == ("Prompt: a car", "Motion prompt: it falls")
+    assert titles == ["Prompt: a car", "Motion prompt: it falls", "Speed: slow"]
     plain, titled = draw_attention(*arguments), draw_attention(*arguments, ["W W " * 400])
     assert titled.width == plain.width
     assert np.asarray(titled)[: titled.height - plain.height].min() < 50
@@ -178,7 +178,8 @@ def test_stop_keeps_the_saved_videos_with_their_command(model, tmp_path, monkeyp
     assert "Stopped. Kept 1 of 2 videos" in get_status()
     (result,) = page.requests.visitors[KEY].history.results
     (saved,) = DEFAULT_FOLDER.glob("*.mp4")
-    assert result.saved_names == [saved.name] == [result.videos[0].mp4.name]
+    assert [file.path for file in result.saved_files] == [saved]
+    assert result.videos[0].mp4.name == saved.name
     done = in_process.run(tmp_path, *restore_paths(result.command, model), "--batch-size", "1")
     reproduced = [read_video(tmp_path / file)[0].tobytes() for file in done.stdout.splitlines()]
     assert read_video(saved)[0].tobytes() in reproduced

@@ -34,9 +34,10 @@ from demo_t2v.web.error_messages import show_setting_errors
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.notes import collect_notes
 from demo_t2v.web.request import MAX_VIDEOS, GenerationRequest
-from demo_t2v.web.saving import VideoSaver
+from demo_t2v.web.saving import SavedFile, VideoSaver
 from demo_t2v.web.served_model import ServedModel
 from demo_t2v.web.uploads import reduce_large_jpeg
+from demo_t2v.web.video_names import FIGURE_EXTENSION
 from demo_t2v.weights.model import VideoPipeline, get_model_info, is_demo_pipeline
 
 _PREVIEW_INTERVAL: Final = 6
@@ -88,7 +89,7 @@ class GenerationTask:
                 for number, (strength, jobs) in enumerate(batches):
                     self._generate_batch(jobs, strength, number, len(batches))
             except CancelledError:
-                if not self._saved_names:
+                if not self._saved_videos:
                     raise
             # Without a motion prompt, Wan and LTX leave truncation to diffusers, which is silent.
             get_calls(self.pipeline).check_motion_prompt_lengths(all_jobs, config)
@@ -109,15 +110,17 @@ class GenerationTask:
             files = tuple(
                 self._write_video_files(number, video) for number, video in enumerate(videos)
             )
+        figure, saved_figure = (None, None) if missing else self._write_figure(videos)
         result = GenerationResult(
             request=replace(self.request, notes=tuple(dict.fromkeys(notes))),
             folder=self.folder,
             videos=files,
-            picture=None if missing else self._write_figure([video.frames for video in videos]),
+            picture=figure,
             command=command.splitlines()[0] if missing else command,
             seconds=time.monotonic() - started,
             save_problem=self._saver.problem if self._saver else "",
             missing=missing,
+            saved_picture=saved_figure,
         )
         self._discard_if_cancelled()
         return result
@@ -130,11 +133,11 @@ class GenerationTask:
     @cached_property
     def _saver(self) -> VideoSaver | None:
         out = self.request.out
-        return None if out is None else VideoSaver(self.model, OutputFolder(out))
+        return None if out is None else VideoSaver(self.model, self.request, OutputFolder(out))
 
     @property
-    def _saved_names(self) -> dict[int, str]:
-        return self._saver.names if self._saver else {}
+    def _saved_videos(self) -> dict[int, SavedFile]:
+        return self._saver.videos if self._saver else {}
 
     @cached_property
     def config(self) -> InferenceConfig:
@@ -146,7 +149,7 @@ class GenerationTask:
             raise CancelledError
 
     def _discard_if_cancelled(self) -> None:
-        if not self._saved_names:
+        if not self._saved_videos:
             self._check_cancelled()
 
     def _plan_batches(self) -> list[tuple[float, Sequence[Job]]]:
@@ -184,8 +187,7 @@ class GenerationTask:
                     self._videos.append(video)
             finally:  # the runner may have split the batch and finished a part
                 if self._saver and (videos := self._videos[first:]):
-                    jobs = [replace(job, image=image) for job in jobs[: len(videos)]]
-                    self._saver.save_videos(runner, requested, jobs, videos, first)
+                    self._saver.save_videos(runner, videos, first)
         if recorder:
             self.attention.extend(recorder.maps.values())
             self._attention_labels.extend(recorder.maps)
@@ -221,8 +223,8 @@ class GenerationTask:
         self._discard_if_cancelled()
         name = f"demo-seed-{video.job.seed}"
         mp4 = self.folder / make_file_name(name, video.job.prompt, number, "mp4")
-        if saved := self._saved_names.get(number):
-            mp4 = self.folder / f"{Path(saved).stem}.mp4"
+        if saved := self._saved_videos.get(number):
+            mp4 = self.folder / f"{saved.path.stem}.mp4"
         elif self.request.tab == "compare":
             mp4 = mp4.with_stem(mp4.stem.removesuffix(str(number)) + ("off", "on")[number])
         gif = mp4.with_suffix(".gif")
@@ -239,23 +241,36 @@ class GenerationTask:
             write_video(video.frames, file, fps, "mp4")
         mp4 = self.folder / f"demo-seed-{self.request.seed}-grid.mp4"
         write_grid_video(grid, files, mp4, fps, "mp4")
-        names = [*self._saved_names.values()]
+        saved = [*self._saved_videos.values()]
         if self._saver and (sheet := self._saver.save_grid(mp4)):
-            mp4 = mp4.rename(self.folder / f"{Path(sheet).stem}.mp4")
-            names.insert(0, sheet)
+            mp4 = mp4.rename(self.folder / f"{sheet.path.stem}.mp4")
+            saved.insert(0, sheet)
         gif = mp4.with_suffix(".gif")
         write_video(LazyFrames(mp4), gif, fps, "gif")
-        return VideoFiles(mp4, gif, tuple(names))
+        return VideoFiles(mp4, gif, tuple(saved))
 
-    def _write_figure(self, videos: list[NDArray[np.uint8]]) -> Path | None:
+    def _write_figure(
+        self, videos: Sequence[GeneratedVideo]
+    ) -> tuple[Path | None, SavedFile | None]:
+        """Write the tab's figure, if it has one, and save a copy next to the last video."""
         if self.request.tab == "compare":
-            figure = draw_flow(videos, COMPARE_LABELS)
+            figure = draw_flow([video.frames for video in videos], COMPARE_LABELS)
         elif self.request.shows_attention:
-            prompt, motion = self.request.prompt, self.request.motion_prompt
-            titles = (f"Prompt: {prompt}", f"Motion prompt: {motion or 'same as the prompt'}")
-            figure = draw_attention(videos[0], self.attention, self._attention_labels, titles)
+            titles = _describe_prompts(videos[0].job)
+            figure = draw_attention(
+                videos[0].frames, self.attention, self._attention_labels, titles
+            )
         else:
-            return None
-        file = self.folder / f"demo-seed-{self.request.seed}-{self.request.tab}.webp"
+            return None, None
+        file = self.folder / f"demo-seed-{self.request.seed}-{self.request.tab}{FIGURE_EXTENSION}"
         figure.save(file, quality=90)
-        return file
+        if saved := self._saver.save_figure(file, len(videos) - 1) if self._saver else None:
+            file = file.rename(self.folder / saved.path.name)
+        return file, saved
+
+
+def _describe_prompts(job: Job) -> list[str]:
+    """Return a figure's titles: the prompts that the model received, and a calibrated speed."""
+    prompt, motion, _, speed = job.text_inputs
+    titles = [f"Prompt: {prompt}", f"Motion prompt: {motion or 'same as the prompt'}"]
+    return [*titles, f"Speed: {speed}"] if speed else titles

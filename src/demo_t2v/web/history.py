@@ -19,6 +19,7 @@ from demo_t2v.web.request import (
     GenerationRequest,
     get_option_key,
 )
+from demo_t2v.web.saving import SavedFile
 
 HISTORY_LENGTH: Final = 24
 """Number of results kept per visitor. Older results lose their temporary files."""
@@ -36,8 +37,8 @@ class VideoFiles:
 
     mp4: Path
     gif: Path | None = None
-    saved_names: tuple[str, ...] = ()
-    """The video's name in the output folder, followed by the names of a grid's videos."""
+    saved: tuple[SavedFile, ...] = ()
+    """The video's file in the output folder, followed by the files of a grid's videos."""
 
 
 @dataclass(frozen=True)
@@ -56,11 +57,19 @@ class GenerationResult:
     """Why the videos could not be saved to `request.out`, if saving failed."""
     missing: int = 0
     """The number of videos that were not generated, because the request was stopped."""
+    saved_picture: SavedFile | None = None
 
     @property
-    def saved_names(self) -> list[str]:
-        """The names of the files that were saved in `request.out`."""
-        return [name for video in self.videos for name in video.saved_names]
+    def saved_files(self) -> list[SavedFile]:
+        """The files that were saved in `request.out`."""
+        videos = [file for video in self.videos for file in video.saved]
+        return [*videos, self.saved_picture] if self.saved_picture else videos
+
+    @property
+    def is_saved(self) -> bool:
+        """True if all files were saved, and none has been deleted or replaced since."""
+        files = self.saved_files
+        return bool(files) and not self.save_problem and all(file.is_intact for file in files)
 
     @property
     def files(self) -> list[Path]:
@@ -83,7 +92,7 @@ class GenerationResult:
             parts.insert(1, request.model)
         if self.missing:
             parts.append("stopped")
-        if self.save_problem:
+        if request.out and not self.is_saved:
             parts.append("not saved")
         if request.tab == "compare":
             parts.append("motion branch off" if self.missing else "motion branch off and on")

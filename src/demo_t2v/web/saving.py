@@ -5,23 +5,29 @@ from __future__ import annotations
 import ipaddress
 import logging
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
-from demo_t2v.config import InferenceConfig
+from demo_t2v.core.atomic_io import sync_tree
 from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.file_hashes import hash_path
+from demo_t2v.core.temporary_files import make_unique_suffix, temporary_path
 from demo_t2v.inference.grid import save_contact_sheet
 from demo_t2v.inference.jobs import GeneratedVideo, Job
-from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.planning import plan_videos
+from demo_t2v.inference.outputs import OutputFolder, move_to_free_name
+from demo_t2v.inference.planning import Plan, PlannedVideo
+from demo_t2v.inference.records import make_record
 from demo_t2v.inference.request import resolve_request
 from demo_t2v.inference.result_writing import write_result
 from demo_t2v.inference.runner import Runner
+from demo_t2v.web.request import GenerationRequest
 from demo_t2v.web.served_model import ServedModel
+from demo_t2v.web.video_names import FIGURE_EXTENSION, name_videos
 
 DEFAULT_FOLDER: Final = Path("outputs/web")
 _PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-", "x-real-ip")
@@ -66,53 +72,97 @@ def is_loopback(host: str) -> bool:
         return host.lower() == "localhost"
 
 
+@dataclass(frozen=True)
+class SavedFile:
+    """A file in the output folder, which the user may delete or replace at any time."""
+
+    path: Path
+    sha256: str
+
+    @property
+    def is_intact(self) -> bool:
+        """True if the path still holds the content that was saved."""
+        try:
+            stat = self.path.stat()
+            version = (stat.st_ino, stat.st_size, stat.st_mtime_ns)
+            return _hash_version(self.path, version) == self.sha256
+        except OSError:
+            return False
+
+
+@lru_cache(maxsize=4096)
+def _hash_version(path: Path, _version: Hashable) -> str:
+    """Hash a file once per version, because the page checks its files at every update."""
+    return hash_path(path)
+
+
 @dataclass
 class VideoSaver:
-    """Saves the videos of one request. A failure is recorded in `problem` instead of raised."""
+    """Saves the files of one request. A failure is recorded in `problem` instead of raised."""
 
     model: ServedModel
+    request: GenerationRequest
     folder: OutputFolder
-    names: dict[int, str] = field(default_factory=dict)
-    """The file name of each saved video, by its index among the request's videos."""
+    videos: dict[int, SavedFile] = field(default_factory=dict)
+    """The file of each saved video, by its index among the request's videos."""
     problem: str = ""
+    _planned: list[tuple[Job, Plan]] = field(default_factory=list, init=False)
 
     def save_videos(
-        self,
-        runner: Runner,
-        config: InferenceConfig,
-        jobs: Sequence[Job],
-        videos: Sequence[GeneratedVideo],
-        first_index: int,
+        self, runner: Runner, videos: Sequence[GeneratedVideo], first_index: int
     ) -> None:
-        """Save the videos of `jobs` with their records. No existing file is replaced or moved."""
+        """Save a batch of videos with their records. No existing file is replaced or moved."""
         with self._record_failure():
-            # The LoRA files may have changed or vanished since they were loaded.
-            weights: Mapping[str, Any] = self.model.weight_settings
-            config = config.model_copy(update={"lora": None})
-            request = resolve_request(config, jobs, extra_settings=weights, model=self.model.info)
-            plan = plan_videos(request, self.folder, allow_variants=True)
-            self.folder.prepare(plan.shared["settings"])
-            for index, (job, video) in enumerate(zip(request.jobs, videos, strict=True)):
-                # Write it even if the plan keeps a file, which may be an earlier release's video.
+            self._planned = self._planned or self._plan_videos(videos[0].job.image)
+            for index, video in enumerate(videos, first_index):
+                job, plan = self._planned[index]
+                self.folder.prepare(plan.shared["settings"])
                 outcome, record = write_result(runner, replace(video, job=job), self.folder, plan)
                 if outcome == "made":
                     name = record["file"]
                     stored = self.folder.read_records(name).get(name, {})
                     if stored.get("sha256") != record["sha256"]:  # not a repeated request
                         self.folder.append_record(record)
-                    self.names[first_index + index] = name
+                    self.videos[index] = SavedFile(self.folder.path / name, record["sha256"])
 
-    def save_grid(self, sheet: Path) -> str:
-        """Save a grid's contact sheet next to its videos, and return its name or ""."""
+    def save_grid(self, sheet: Path) -> SavedFile | None:
+        """Save a grid's contact sheet next to its videos."""
 
         def copy(target: Path) -> None:
             shutil.copyfile(sheet, target)
 
-        if self.names:
+        if self.videos:
             with self._record_failure():
-                first = self.folder.path / self.names[min(self.names)]
-                return save_contact_sheet(first, copy).name
-        return ""
+                file = save_contact_sheet(self.videos[min(self.videos)].path, copy)
+                return SavedFile(file, hash_path(sheet))
+        return None
+
+    def save_figure(self, figure: Path, index: int) -> SavedFile | None:
+        """Save a figure under the name of the video with this index, if that video was saved."""
+        if index in self.videos:
+            file = self.videos[index].path.with_suffix(FIGURE_EXTENSION)
+            with self._record_failure(), temporary_path(file, make_unique_suffix()) as partial:
+                shutil.copyfile(figure, partial)
+                sync_tree(partial)
+                return SavedFile(move_to_free_name(partial, file), hash_path(figure))
+        return None
+
+    def _plan_videos(self, image: str | None) -> list[tuple[Job, Plan]]:
+        """Name all videos of the request at once, including those of later batches."""
+        base, weights = self.model.config, self.model.weight_settings
+        videos = []
+        for strength in self.request.motion_strengths:
+            # The LoRA files may have changed or vanished since they were loaded.
+            config = self.request.to_config(base, strength).model_copy(update={"lora": None})
+            jobs = [replace(job, image=image) for job in self.request.make_jobs(base, strength)]
+            request = resolve_request(config, jobs, extra_settings=weights, model=self.model.info)
+            videos += [(job, request.shared) for job in request.jobs]
+        names = name_videos(self.folder, [make_record(*video) for video in videos])
+        self.folder.check_name(max(names, key=len))
+        return [
+            (job, Plan(shared, {job: PlannedVideo(name, "generate")}))
+            for (job, shared), name in zip(videos, names, strict=True)
+        ]
 
     @contextmanager
     def _record_failure(self) -> Iterator[None]:
@@ -122,4 +172,4 @@ class VideoSaver:
             reason = error.strerror if isinstance(error, OSError) else error.problem
             self.problem = (reason or summarize_error(error)).rstrip(".")
             path = self.folder.path
-            _log.error("A video was not saved to %s: %s.", path, self.problem, extra={"each": True})
+            _log.error("A file was not saved to %s: %s.", path, self.problem, extra={"each": True})

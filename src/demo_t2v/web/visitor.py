@@ -136,7 +136,7 @@ class Visitor:
     def finish(self, ticket: str, result: GenerationResult) -> None:
         """Show a result and add it to the history. A stopped one is kept only if it was saved."""
         with self.lock:
-            if not self._handle(Event.FINISH, ticket, shown=result) and not result.saved_names:
+            if not self._handle(Event.FINISH, ticket, shown=result) and not result.saved_files:
                 History((result,)).delete_files()
                 return
             self._update(history=self.history.add(result))
