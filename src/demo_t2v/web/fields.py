@@ -130,7 +130,9 @@ class SpeedField(Field):
         if word in _NAMED_SPEEDS:
             return word
         number = word.removesuffix("x").strip()
-        if word == self.unset or (_NUMBER.fullmatch(number) and Decimal(number) == 1):
+        is_one = _NUMBER.fullmatch(number) and Decimal(number) == 1
+        # With a calibration, 1 stays a factor, so that Auto uses one model for all factors.
+        if word == self.unset or (is_one and self.factors is None):
             return None
         if self.factors is None or not _NUMBER.fullmatch(number):
             raise self._refuse(name, text)

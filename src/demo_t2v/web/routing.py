@@ -159,7 +159,7 @@ def _substitute_row(
 def _substitute_segment(
     model: str, columns: Sequence[str], text: str, config: InferenceConfig
 ) -> str:
-    """Return the columns' substitute that is closest to `text`, or else the most common."""
+    """Return the columns' substitute that is closest to `text`, or a wording that fits them all."""
     substitutes = []
     for column in columns:
         substitute = substitute_prompt(model, column, text, config).motion or text
@@ -175,7 +175,14 @@ def _substitute_segment(
         actions = dict(shown).keys() & dict(wanted).keys()
         return len(actions), len({*shown} & {*wanted}), substitutes.count(substitute)
 
-    return max(sorted(substitutes), key=rank)
+    closest = max(sorted(substitutes), key=rank)
+    if rank(closest)[0] or len({(*parse_actions(each),) for each in substitutes}) == 1:
+        return closest
+    # No column has the action, and their own verbs differ: the dog walks, but the car drives.
+    motions = [motion for each in substitutes for motion in parse_prompt(each).motions]
+    direction = next((f"to the {m.direction}" for m in motions if m.direction), "")
+    speed = next((motion.speed for motion in motions if motion.speed), "")
+    return " ".join(filter(None, ["it moves", direction, speed]))
 
 
 def _can_perform(model: str, prompt: str, motion: str, config: InferenceConfig) -> bool:
