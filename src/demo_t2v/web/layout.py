@@ -74,7 +74,9 @@ _ATTENTION_TEXT: Final = (
 )
 _SELECT_ENTRY: Final = """element.addEventListener('click', ({ target }) => {
     const entry = target.closest('[data-result]');
-    if (entry) trigger('select', { result: entry.dataset.result });
+    if (!entry) return;
+    focusResult(); // the entry is about to be hidden with its tab
+    trigger('select', { result: entry.dataset.result });
 });"""
 
 

@@ -1,3 +1,24 @@
+// A click can move, hide or remove its control. The second half of a double click or double tap must
+// not reach the control that has taken its place.
+(() => {
+  const DELAY = 500, DISTANCE = 24; // in ms and px, because not all touch screens count their taps
+  const locate = (control) => JSON.stringify(control.getBoundingClientRect());
+  const ignore = (event) => {
+    event.preventDefault();
+    event.stopImmediatePropagation();
+  };
+  let first, isStray;
+  addEventListener("mousedown", (event) => {
+    const { target, detail, timeStamp: time, x, y } = event;
+    const isSecond = first && (detail === 2 || (time - first.time < DELAY && Math.hypot(x - first.x, y - first.y) < DISTANCE));
+    isStray = isSecond && !first.control.contains(target) && locate(first.control) !== first.box;
+    if (isStray) return ignore(event);
+    const control = target.closest("button, a, label") ?? target;
+    first = { control, box: locate(control), time, x, y };
+  }, true);
+  addEventListener("click", (event) => isStray && event.detail && ignore(event), true); // a key has no `detail`
+})();
+
 // Keeps the visitor key, the open tab and the form in sessionStorage, because Gradio reloads the page
 // after a lost connection.
 (() => {
@@ -73,6 +94,12 @@ window.showResult = (isEarlier) => {
   const { top } = result.getBoundingClientRect();
   const { bottom } = result.querySelector(".stage").getBoundingClientRect();
   if (top < 0 || bottom > innerHeight) result.scrollIntoView();
+};
+
+window.focusResult = () => {
+  const result = document.querySelector("#result");
+  Object.assign(result, { tabIndex: -1, role: "region", ariaLabel: "Result" });
+  result.focus({ preventScroll: true });
 };
 
 // Playback competes with generation for the CPU, so all videos pause while a request runs.
@@ -201,3 +228,24 @@ document.addEventListener("loadedmetadata", ({ target: video }) => {
     if (changes.some(({ target }) => target === focused)) focused.focus({ preventScroll: true });
   }).observe(document, { subtree: true, attributeFilter: ["disabled"] });
 })();
+
+// Some controls vanish, such as Stop. A keyboard user continues from what the control has changed.
+(() => {
+  let focused, handOver;
+  addEventListener("pointerdown", () => { focused = null; }, true);
+  addEventListener("focusin", ({ target }) => {
+    focused = target.matches(":focus-visible") && target.closest("#result *, .history *, #nearest");
+    handOver = target.closest("#nearest") ? () => document.querySelector("#prompt textarea")?.focus() : focusResult;
+  });
+  new MutationObserver(() => {
+    if (!focused || focused.isConnected) return;
+    focused = null;
+    if (document.hasFocus() && document.activeElement === document.body) handOver();
+  }).observe(document, { childList: true, subtree: true });
+})();
+
+// Gradio puts the copy button first inside the command's label, so the label names only that button.
+new MutationObserver(() => {
+  const box = document.querySelector(".command textarea:not([aria-label])");
+  box?.setAttribute("aria-label", box.closest("label").querySelector("[data-testid=block-info]").textContent.trim());
+}).observe(document, { childList: true, subtree: true });

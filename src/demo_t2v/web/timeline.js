@@ -25,13 +25,13 @@ window.timeline = (() => {
     lines.slice(rows.length).forEach((line) => line.remove());
     rows.forEach((row, i) => {
       if (!lines[i]) {
-        const suffix = i ? ` ${i + 1}` : "";
         list.insertAdjacentHTML("beforeend", `<div class="timeline-row">
-          <input aria-label="Frame${suffix}" placeholder="Frame" inputmode="numeric">
-          <input aria-label="Motion${suffix}" placeholder="Type a motion">
+          <input placeholder="Frame" inputmode="numeric">
+          <input placeholder="Type a motion">
           <button type="button">Remove</button></div>`);
       }
       list.children[i].querySelectorAll("input").forEach((cell, j) => {
+        cell.setAttribute("aria-label", ["Frame", "Motion"][j] + (i ? ` ${i + 1}` : ""));
         if (cell.value !== row[j]) cell.value = row[j];
       });
     });
@@ -91,6 +91,17 @@ window.timeline = (() => {
     getLines()[index + 1].querySelectorAll("input")[1].focus({ preventScroll: true });
   };
 
+  // Removes the row's own element, so that page.js can tell that a double click has reached the next.
+  const remove = (line) => {
+    const next = line.nextElementSibling ?? line.previousElementSibling ?? find("#timeline");
+    const isFirst = !line.previousElementSibling;
+    line.remove();
+    const rows = readRows();
+    if (rows.length && isFirst) rows[0][0] = "0";
+    write(rows);
+    next.querySelector("button").focus({ preventScroll: true });
+  };
+
   // Shows the motion prompt of an accepted one-click motion, unless the user has typed since the click.
   const accept = (text) => {
     if (getBox() && getBox().value === clicked) edits.setText(getBox(), text, "suggestion");
@@ -117,15 +128,13 @@ window.timeline = (() => {
       find("#motions button:enabled")?.focus({ preventScroll: true }); // this button is about to vanish
       edits.undo(getBox());
     }
-    if (!target.matches("#timeline button")) return;
-    const index = getLines().indexOf(target.parentElement);
-    if (index < 0) return add();
-    const rows = readRows().filter((_, i) => i !== index);
-    if (rows.length && !index) rows[0][0] = "0";
-    write(rows);
+    if (target.matches(".timeline-row button")) remove(target.parentElement);
+    else if (target.matches("#timeline button")) add();
   });
-  addEventListener("keydown", ({ target, key, isComposing }) => {
-    if (key === "Enter" && !isComposing && target.matches(".timeline-row input")) submitTab();
+  addEventListener("keydown", (event) => {
+    if (event.key !== "Enter" || event.isComposing || !event.target.closest("#timeline")) return;
+    if (event.repeat) event.preventDefault(); // a held key would act on the control that got the focus
+    else if (event.target.matches("input")) submitTab();
   });
 
   return { draw: followPrompt, accept, resume: () => waiting !== undefined && waiting === getBox()?.value && add() };
