@@ -150,6 +150,19 @@ def test_command_writes_a_png(workdir, words):
     assert against == (words[-1] if "--against" in words else None)
 
 
+@pytest.mark.parametrize("option", [(), ("--motion-prompt", "it walks")])
+def test_the_title_has_the_adverb_of_a_speed(tmp_path, option):
+    words = ("explain", "a dog walks", *option, "--model", "tiny", "--speed", "slow")
+    with (
+        patch("demo_t2v.inference.model_loading.plan_and_load"),
+        patch.object(explanation, "explain_prompt"),
+        patch.object(explanation, "draw_explanation", return_value=Image.new("L", (1, 1))) as draw,
+    ):
+        done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    assert draw.call_args.args[1].endswith("walks slowly")
+
+
 def test_figure_follows_the_size_of_the_video(workdir):
     widths = []
     for width in (32, 64):

@@ -107,8 +107,10 @@ def explain(
         with runner.activate(), progress_bar("analyzing the video", None):
             result = explanation.explain_video(runner, frames, job, against)
     second = config.negative_prompt if against is None else against
-    motion = "; ".join(config.motion or ()) or config.motion_prompt
-    title = f"{text}, with the motion prompt: {motion}" if motion else text
+    motion = job.motion  # includes the adverb of --speed
+    if config.motion and motion == jobs[0].motion:
+        motion = "; ".join(config.motion)
+    title = f"{job.prompt}, with the motion prompt: {motion}" if motion else job.prompt
     figure = explanation.draw_explanation(result, title, second or "")
     if out is None:
         with temporary_path(_DEFAULT_OUT, make_unique_suffix()) as partial:
