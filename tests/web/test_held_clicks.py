@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import time
 from urllib.parse import urlsplit
 
 import pytest
@@ -68,6 +69,28 @@ def click(visitor, button):
     visitor.page.mouse.click(x, y, delay=150)
 
 
+def click_twice(visitor, button, pointer):
+    """Click one point twice. The events carry their times, which a busy machine would stretch."""
+    button.scroll_into_view_if_needed()
+    box = button.bounding_box()
+    point = {"x": box["x"] + box["width"] - 20, "y": box["y"] + box["height"] / 2}
+    session, now = visitor.page.context.new_cdp_session(visitor.page), time.time()
+    session.send("Emulation.setTouchEmulationEnabled", {"enabled": pointer == "touch"})
+    for number, is_down in enumerate([True, False] * 2):
+        if pointer == "touch":
+            kind = "touchStart" if is_down else "touchEnd"
+            method, event = "Input.dispatchTouchEvent", {"touchPoints": [point] * is_down}
+        else:
+            kind = "mousePressed" if is_down else "mouseReleased"
+            count = 1 + number // 2 if pointer == "mouse" else 1
+            method, event = (
+                "Input.dispatchMouseEvent",
+                point | {"button": "left", "clickCount": count},
+            )
+        session.send(method, event | {"type": kind, "timestamp": now + 0.07 * number})
+    session.detach()
+
+
 def submit(visitor, action=None):
     """Click the open tab's button or call `action`, and wait until the request has ended."""
     status = visitor.status.locator("[data-revision]")
@@ -129,6 +152,25 @@ def test_timeline_buttons_act_on_the_text_just_typed(visitor, button, timeline):
     type_into(visitor, "Motion prompt", "0: it runs; 8: it sits")
     click(visitor, button)
     expect_timeline(visitor, timeline)
+
+
+def test_a_double_click_acts_only_on_the_first_control(visitor):
+    """Each click moves another control under the pointer. Some devices count no clicks."""
+    three = "0: it walks; 4: it sits; 8: it jumps"
+    remove = visitor.page.locator(".timeline-row button")
+    for pointer, button, timeline in (
+        ("mouse", remove.nth(1), "0: it walks; 8: it jumps"),
+        ("touch", remove.nth(1), "0: it walks; 8: it jumps"),
+        ("uncounted", remove.nth(2), "0: it walks; 4: it sits"),
+        ("mouse", visitor.page.get_by_role("button", name="Add motion"), f"{three}; 12: "),
+    ):
+        visitor.field("Motion prompt").fill(three)
+        click_twice(visitor, button, pointer)
+        expect_timeline(visitor, timeline)
+    expect(visitor.field("Motion 4")).to_be_focused()
+    remove.last.press("Enter")
+    visitor.page.keyboard.press("Enter")  # the focus has moved to the previous row
+    expect_timeline(visitor, "0: it walks; 4: it sits")
 
 
 def test_timeline_just_typed_is_generated(visitor):

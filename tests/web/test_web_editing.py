@@ -7,10 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization import frame_overlays
+from demo_t2v.web import generation
 from demo_t2v.web.error_messages import SERVER_ERROR
 from demo_t2v.web.examples import EXAMPLE_SEED, TINY_EXAMPLES
 from demo_t2v.web.generation import GenerationTask
@@ -242,9 +244,115 @@ def test_the_file_names_of_compare_say_off_and_on(visitor, out):
     visitor.tab("Compare")
     assert "2 videos in" in submit(visitor)
     records = OutputFolder(out).read_records()
-    for name, state, strength in zip(list_names(visitor), ("off", "on"), (0, 1), strict=True):
+    for name, state, strength in zip(list_names(visitor)[:2], ("off", "on"), (0, 1), strict=True):
         assert name.startswith(f"motion-{state}-a-dog")
         assert records[name]["settings"]["motion_strength"] == strength
+
+
+def test_both_files_of_a_comparison_have_the_same_suffix(visitor, hold, out):
+    visitor.settings(Frames=2, Seed=7, Prompt="a cat in the park")
+    visitor.tab("Compare")
+    hold.before("_after_step", 2)
+    start(visitor)
+    hold.wait(visitor)
+    visitor.stop()
+    hold.release()
+    expect(visitor.status).to_contain_text("Kept 1 of 2 videos")
+    visitor.settings(Seed=31)
+    submit(visitor)
+    off, on = (f"motion-{state}-a-cat-in-the-park-0" for state in ("off", "on"))
+    assert list_names(visitor) == [f"{off}-seed-31.mp4", f"{on}-seed-31.mp4", f"{on}-seed-31.webp"]
+    seeds = {
+        n: r["seed"] for n, r in OutputFolder(out).read_records().items() if off in n or on in n
+    }
+    assert seeds == {f"{off}.mp4": 7, f"{off}-seed-31.mp4": 31, f"{on}-seed-31.mp4": 31}
+
+
+def test_history_does_not_name_a_file_that_holds_another_video(visitor, out):
+    visitor.settings(Frames=2, Seed=91, Prompt="a horse in the park")
+    submit(visitor)
+    (name,) = list_names(visitor)
+    (out / name).unlink()
+    visitor.settings(Seed=92)
+    assert "Saved in" in submit(visitor)
+    assert list_names(visitor) == [name]
+    entries = list_history(visitor)
+    expect(entries.nth(0)).not_to_contain_text("not saved")
+    expect(entries.nth(1)).to_contain_text("not saved")
+    entries.nth(1).click()
+    expect(visitor.status).to_contain_text(re.compile("seed 91.*no longer in .*Download it"))
+    expect(visitor.panel).not_to_contain_text(re.compile(f"Saved in|{name}"))
+    link = visitor.panel.get_by_role("link", name="Download MP4")
+    expect(link).not_to_have_attribute("download", name)
+
+
+def test_the_attention_figure_is_saved_next_to_its_video(visitor, out):
+    visitor.settings(Frames=2)
+    visitor.tab("Attention maps")
+    assert "Saved in" in submit(visitor)
+    video, figure = list_names(visitor)
+    assert out / figure == (out / video).with_suffix(".webp")
+    with visitor.page.expect_download() as download:
+        visitor.panel.get_by_role("link", name="Download attention maps").click()
+    assert download.value.suggested_filename == figure
+    assert download.value.path().read_bytes()[8:12] == b"WEBP"
+    assert hash_path(download.value.path()) == hash_path(out / figure)
+
+
+def test_the_attention_figure_names_the_prompt_that_was_generated(visitor, monkeypatch):
+    draw = Mock(wraps=generation.draw_attention)
+    monkeypatch.setattr(generation, "draw_attention", draw)
+    timeline = "0: it walks to the right; 1: it jumps"
+    visitor.settings(**{"Frames": 2, "Speed": "slow", "Motion prompt": timeline})
+    visitor.tab("Attention maps")
+    submit(visitor)
+    expect(visitor.panel.locator("img.attention")).to_be_visible()
+    generated = "0: it walks to the right slowly; 1: it jumps"
+    assert draw.call_args.args[-1] == [f"Prompt: {DOG}", f"Motion prompt: {generated}"]
+
+
+def test_auto_uses_one_model_for_every_speed_factor(visitor):
+    prompts = {"Prompt": "a car on the sand", "Motion prompt": "it moves to the right"}
+    visitor.settings(Frames=2, Width=64, Height=64, **prompts)
+    for speed in ("0.5", "1", "1.45"):
+        visitor.settings(Speed=speed)
+        assert re.match("1 video in .* · sprites", submit(visitor))
+        assert f"--speed={speed}x" in visitor.command
+
+
+def test_the_label_of_a_row_fits_all_columns(visitor, monkeypatch):
+    write = Mock(wraps=generation.write_grid_video)
+    monkeypatch.setattr(generation, "write_grid_video", write)
+    visitor.settings(Frames=2)
+    visitor.tab("Grid")
+    visitor.page.get_by_role("radio", name="sprites").check()
+    expect(visitor.field("Motion prompts")).to_have_value("moves up\nmoves to the left")
+    visitor.page.get_by_role("radio", name="Auto").check()
+    expect(visitor.field("Content prompts")).to_have_value(re.compile(f"^{DOG}"))
+    visitor.field("Content prompts").fill(f"{DOG}\na car in the city")
+    visitor.field("Motion prompts").fill("left\nright")
+    assert "not trained" not in submit(visitor)
+    labels = [label for _, label in write.call_args.args[0].rows]
+    assert labels == ["it moves to the left", "it moves to the right"]
+    assert re.findall("--motion=([a-z ]+)", visitor.command) == labels
+
+
+def test_the_focus_moves_to_the_result_if_its_control_vanishes(visitor, hold):
+    visitor.settings(Frames=2)
+    submit(visitor)
+    list_history(visitor).first.press("Enter")
+    expect(visitor.open_tab.locator("button.start")).to_be_visible()
+    expect(visitor.page.get_by_role("region", name="Result")).to_be_focused()
+    visitor.page.keyboard.press("Tab")
+    expect(visitor.panel.locator("video")).to_be_focused()
+    command = visitor.panel.get_by_role("textbox", name="Command to reproduce")
+    expect(command).to_have_value(re.compile("^demo-t2v generate"))
+    hold.before("_after_step", 1)
+    start(visitor)
+    hold.wait(visitor)
+    button(visitor, "Stop").press("Enter")
+    expect(visitor.status).to_contain_text("Stopped.")
+    expect(visitor.panel).to_be_focused()
 
 
 def test_the_page_and_the_download_name_the_saved_file(visitor, out):
