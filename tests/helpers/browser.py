@@ -35,10 +35,26 @@ PAUSE_AUTOPLAY = """(() => {
     }, true);
 })()"""
 # Emulating reduced motion would do the same, but would also stop the videos.
-DISABLE_TRANSITIONS = """addEventListener('DOMContentLoaded', () => {
-    const style = document.head.appendChild(document.createElement('style'));
-    style.textContent = '* { transition: none !important; animation: none !important; }';
-})"""
+DISABLE_TRANSITIONS = """(() => {
+    const sheet = new CSSStyleSheet();
+    const off = 'transition: none !important; animation: none !important';
+    sheet.replaceSync(`*, ::before, ::after { ${off} }`);
+    document.adoptedStyleSheets = [sheet];
+})()"""
+# Gradio's spinner and timers request frames without end, even on an idle page, so slow them down.
+THROTTLE_ANIMATIONS = """(() => {
+    const request = requestAnimationFrame, cancel = cancelAnimationFrame;
+    let running = 0;
+    window.requestAnimationFrame = callback => {
+        const number = running + 1;
+        const run = time => {
+            running = number;
+            try { callback(time); } finally { running = 0; }
+        };
+        return number < 6 ? request(run) : -setTimeout(() => run(performance.now()), 200);
+    };
+    window.cancelAnimationFrame = id => id < 0 ? clearTimeout(-id) : cancel(id);
+})()"""
 
 
 @contextmanager
@@ -63,6 +79,8 @@ def served(folder, model_selector=False, max_queue=1, saving=None, **settings):
             InferenceConfig(device="cpu", **settings), folder, model_selector=model_selector
         )
         page = build_page(session, max_queue, saving)
+        # Gradio uses these intervals on Windows. Elsewhere, it polls its queue every millisecond.
+        page._queue.sleep_when_free, page._queue.progress_update_sleep_when_free = 0.05, 0.1
         _, address, _ = page.launch(quiet=True, prevent_thread_lock=True, **get_launch_options())
         try:
             yield address
@@ -139,7 +157,7 @@ class Visitor:
         self.status = page.locator("#status")
         self.open_tab = page.get_by_role("tabpanel")
         page.set_default_timeout(WAIT)
-        page.add_init_script(DISABLE_TRANSITIONS)
+        page.add_init_script(f"{DISABLE_TRANSITIONS}; {THROTTLE_ANIMATIONS}")
         if not autoplay:
             page.add_init_script(PAUSE_AUTOPLAY)
         page.on("request", self._note)
@@ -177,17 +195,11 @@ class Visitor:
         return self.panel.locator(".command textarea").input_value()
 
     def tab(self, name):
-        """Open a tab, using the overflow menu on narrow screens."""
-        tab = self.page.get_by_role("tab", name=name, exact=True)
-        more = self.page.get_by_role("button", name="More tabs")
-        tab.or_(more).locator("visible=true").first.wait_for()
-        if tab.is_visible():
-            tab.click()
-        else:
-            more.click()
-            self.page.get_by_role("button", name=name, exact=True).last.click()
+        """Open a tab, unless it is open already."""
         opened = self.page.locator("button[role=tab][aria-selected=true]", has_text=name)
-        opened.wait_for(state="attached")
+        if not opened.count():
+            self.page.get_by_role("tab", name=name, exact=True).click()
+            opened.wait_for(state="attached")
         # The tab's content and its prompt boxes follow a few frames later.
         self.open_tab.locator("button.start, .history p").first.wait_for()
         boxes = {"#prompt": name != "Grid", "#motion-prompt": name in MOTION_TABS}
@@ -226,7 +238,8 @@ class Visitor:
     def request(self, prompt, tab="Generate", **settings):
         """Fill in the prompt and numeric settings, then submit a tab."""
         self.tab(tab)
-        self.settings(**settings)
+        if settings:
+            self.settings(**settings)
         self.page.get_by_label("Prompt", exact=True).fill(prompt)
         self.press(self.open_tab.locator("button.start"))
 
