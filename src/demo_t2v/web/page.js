@@ -233,10 +233,12 @@ document.addEventListener("loadedmetadata", ({ target: video }) => {
 (() => {
   let focused, handOver;
   addEventListener("pointerdown", () => { focused = null; }, true);
-  addEventListener("focusin", ({ target }) => {
-    focused = target.matches(":focus-visible") && target.closest("#result *, .history *, #nearest");
-    handOver = target.closest("#nearest") ? () => document.querySelector("#prompt textarea")?.focus() : focusResult;
-  });
+  for (const name of ["keydown", "keyup"]) {
+    addEventListener(name, ({ target }) => {
+      focused = target.closest?.("#result *, .history *, #nearest");
+      handOver = focused?.id === "nearest" ? () => document.querySelector("#prompt textarea")?.focus() : focusResult;
+    }, true);
+  }
   new MutationObserver(() => {
     if (!focused || focused.isConnected) return;
     focused = null;
