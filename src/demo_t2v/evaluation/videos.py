@@ -201,6 +201,7 @@ def _scan_folder(folder: Path) -> list[VideoSource]:
         clip = folder if folder.name not in ("", "..") else folder.resolve()
         files, frame_folders, folder = [], {clip}, clip.parent
     others = {file for file in files if file.parent not in frame_folders} - video_files
+    others -= {video.with_suffix(".webp") for video in video_files}  # the web UI's figures
     warn_about_unused_files(
         folder, sort_paths(file for file in others if not is_contact_sheet(file.name))
     )
