@@ -24,6 +24,7 @@ needs_chromium = pytest.mark.skipif(
     reason="needs a browser: pip install playwright; apt-get install chromium",
 )
 MOTION_TABS = ("Motion control", "Attention maps")
+NO_PLAYBACK = "document.addEventListener('play', event => event.target.pause(), true)"
 WAIT = 60_000  # timeout in milliseconds
 # Playback uses a lot of CPU, so stop the example videos and the result that the page opens with.
 PAUSE_AUTOPLAY = """(() => {
@@ -150,7 +151,7 @@ def compute_contrast(*colors):
 class Visitor:
     """Opens a URL in a browser page and records JavaScript errors and requests to other hosts."""
 
-    def __init__(self, page, address, autoplay=False):
+    def __init__(self, page, address, autoplay=False, opens=True):
         self.page, self.address = page, address
         self.errors, self.foreign = [], []
         self.panel = page.locator("#result")
@@ -163,7 +164,9 @@ class Visitor:
         page.on("request", self._note)
         page.on("pageerror", lambda error: self.errors.append(str(error)))
         page.on("dialog", lambda dialog: self.errors.append(f"dialog: {dialog.message}"))
-        self.open()
+        self._old = []  # video URLs before the last `press`
+        if opens:
+            self.open()
 
     def _note(self, request):
         parts = urlsplit(request.url)
@@ -172,7 +175,7 @@ class Visitor:
 
     def open(self):
         """Open the server's address, with CSS transitions disabled."""
-        self._old = []  # video URLs before the last `press`
+        self._old = []
         self.page.goto(self.address)
         self.page.get_by_label("Prompt", exact=True).wait_for()
         registered = self.page.locator("button.start:enabled, button.stop")
@@ -242,6 +245,22 @@ class Visitor:
             self.settings(**settings)
         self.page.get_by_label("Prompt", exact=True).fill(prompt)
         self.press(self.open_tab.locator("button.start"))
+
+    def submit(self, action):
+        """Call `action`, wait until its request has ended, and return the status."""
+        status = self.status.locator("[data-revision]")
+        before = int(status.get_attribute("data-revision"))
+        action()
+        self.page.wait_for_function(
+            """before => {
+                const status = document.querySelector('#status [data-revision]');
+                const { revision, busy } = status.dataset;
+                const isEnabled = !document.querySelector('button.start:disabled');
+                return revision > before && busy === undefined && isEnabled;
+            }""",
+            arg=before,
+        )
+        return status.inner_text()
 
     def stop(self):
         self.panel.get_by_role("button", name="Stop").click()

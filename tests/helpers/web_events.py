@@ -1,6 +1,7 @@
 """Calls the web UI's event handlers without a browser."""
 
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import gradio as gr
 
@@ -15,7 +16,7 @@ KEY = "visitor"
 
 
 def create_page(session, saving=None):
-    with gr.Blocks(analytics_enabled=False):
+    with patch("gradio.routes.App.create_app"), gr.Blocks(analytics_enabled=False):  # no server
         return Page(session, saving)
 
 

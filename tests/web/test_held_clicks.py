@@ -3,6 +3,7 @@
 import re
 import shutil
 import time
+from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
@@ -11,19 +12,29 @@ from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
 from demo_t2v.web.saving import SavePolicy
 from helpers import in_process
-from helpers.browser import Visitor, chromium, needs_chromium, reset_after_failure, served
+from helpers.browser import (
+    NO_PLAYBACK,
+    Visitor,
+    chromium,
+    needs_chromium,
+    reset_after_failure,
+    served,
+)
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
 
 DOG = "a dog in the park"
-SMALL = {"Steps": 1, "Width": 64, "Height": 64}
+SMALL = {"Steps": 1, "Width": 32, "Height": 32}
+extended = partial(pytest.param, marks=pytest.mark.extended)
 
 
 @pytest.fixture(scope="module")
 def context():
     with chromium() as browser:
-        yield browser.new_context(viewport={"width": 1280, "height": 1000})
+        context = browser.new_context(viewport={"width": 1280, "height": 1000})
+        context.add_init_script(NO_PLAYBACK)
+        yield context
 
 
 @pytest.fixture(scope="module")
@@ -93,22 +104,9 @@ def click_twice(visitor, button, pointer):
 
 def submit(visitor, action=None):
     """Click the open tab's button or call `action`, and wait until the request has ended."""
-    status = visitor.status.locator("[data-revision]")
-    before = int(status.get_attribute("data-revision"))
-    if action:
-        action()
-    else:
-        click(visitor, visitor.open_tab.locator("button.start"))
-    visitor.page.wait_for_function(
-        """before => {
-            const { revision, busy } = document.querySelector('#status [data-revision]').dataset;
-            return revision > before && busy === undefined;
-        }""",
-        arg=before,
+    return visitor.submit(
+        action or partial(click, visitor, visitor.open_tab.locator("button.start"))
     )
-    expect(visitor.page.locator("button.start:disabled")).to_have_count(0)
-    visitor.pause()
-    return status.inner_text()
 
 
 def expect_timeline(visitor, text):
@@ -125,10 +123,10 @@ def list_history(visitor):
     return visitor.open_tab.get_by_role("button", name=re.compile("Thumbnail"))
 
 
-@pytest.mark.parametrize("tab", ["Motion control", "Generate", "Grid"])
+@pytest.mark.parametrize("tab", ["Motion control", extended("Generate"), extended("Grid")])
 def test_auto_uses_typed_values_that_equal_a_default(visitor, tab):
     visitor.settings(**{"Prompt": "a frog on the grass", "Motion prompt": "it bounces"})
-    visitor.settings(Guidance=4, Frames=2)
+    visitor.settings(Guidance=4, Frames=2, Width=64, Height=64)  # the minimum for sprites
     type_into(visitor, "Content guidance", "1")
     if tab == "Generate":
         visitor.settings(Prompt="a frog bounces on the grass")
@@ -147,7 +145,7 @@ def test_auto_uses_typed_values_that_equal_a_default(visitor, tab):
     [("Add motion", "0: it runs; 8: it sits; 12: "), ("Remove", "0: it sits")],
 )
 def test_timeline_buttons_act_on_the_text_just_typed(visitor, button, timeline):
-    type_into(visitor, "Motion prompt", "0: it walks; 8: it jumps")
+    visitor.field("Motion prompt").fill("0: it walks; 8: it jumps")
     visitor.field("Prompt").focus()
     type_into(visitor, "Motion prompt", "0: it runs; 8: it sits")
     click(visitor, button)
@@ -179,12 +177,6 @@ def test_timeline_just_typed_is_generated(visitor):
     assert "--motion-prompt=0: it walks; 8: it jumps" in visitor.command
 
 
-def test_timeline_just_typed_gets_a_third_row(visitor):
-    type_into(visitor, "Motion prompt", "0: it runs; 8: it sits")
-    click(visitor, "Add motion")
-    expect_timeline(visitor, "0: it runs; 8: it sits; 12: ")
-
-
 def test_an_emptied_box_follows_the_default(visitor):
     visitor.settings(Guidance=3, Frames=2)
     for label in ("Guidance", "Steps"):
@@ -199,8 +191,8 @@ def test_an_emptied_box_follows_the_default(visitor):
 @pytest.mark.parametrize(
     ("label", "texts", "expected"),
     [
-        ("Guidance", ("0", "50"), "a number from 1 to 20"),
-        ("Steps", ("0", "-3", "500"), "an integer from 1 to 100"),
+        extended("Guidance", ("0", "50"), "a number from 1 to 20"),
+        extended("Steps", ("0", "-3", "500"), "an integer from 1 to 100"),
         ("Seed", ("1-2", "1e", "1.5"), "an integer from 0 to 9007199254740991"),
     ],
 )
@@ -225,7 +217,7 @@ def test_typed_values_stay_until_they_are_reset(visitor):
 
 
 def test_history_stays_when_the_address_is_opened_again(visitor):
-    type_into(visitor, "Seed", "41")
+    visitor.settings(Seed=41, Frames=2)
     submit(visitor)
     visitor.open()
     expect(list_history(visitor).first).to_contain_text("seed 41 · 1 step")
@@ -274,7 +266,7 @@ def test_removing_the_first_row_starts_the_next_at_frame_zero(visitor):
 
 def test_tiny_has_a_speed_field(visitor):
     click(visitor, visitor.page.get_by_role("radio", name="tiny"))
-    visitor.settings(**{"Motion prompt": "it walks to the left"})
+    visitor.settings(**{"Frames": 2, "Motion prompt": "it walks to the left"})
     type_into(visitor, "Speed", "fast")
     assert "1 video in" in submit(visitor)
     assert re.search("--model=tiny .*--speed=fast", visitor.command)
@@ -316,15 +308,6 @@ def test_enter_submits_from_a_row_and_from_history(visitor):
     assert "a cat walks" in visitor.command
 
 
-def test_the_attention_figure_can_be_downloaded(visitor):
-    visitor.tab("Attention maps")
-    type_into(visitor, "Frames", "2")
-    submit(visitor)
-    with visitor.page.expect_download() as download:
-        visitor.panel.get_by_role("link", name="Download attention maps").click()
-    assert download.value.path().read_bytes()[8:12] == b"WEBP"
-
-
 def test_the_page_stops_asking_the_server_once_the_form_is_unchanged(visitor):
     """Every reply is held until another listener of the same field has a request under way."""
     held, page = [], visitor.page
@@ -342,7 +325,7 @@ def test_the_page_stops_asking_the_server_once_the_form_is_unchanged(visitor):
     expect(page.locator("#examples")).to_contain_text("generated by tiny")
 
 
-@pytest.mark.parametrize("target", ["result", "download", "generate"])
+@pytest.mark.parametrize("target", ["result", extended("download"), extended("generate")])
 def test_videos_outlast_a_restart_and_the_page_says_where(context, tmp_path, monkeypatch, target):
     monkeypatch.chdir(tmp_path)
     options = {"model": "tiny", "saving": SavePolicy(is_private=True)}

@@ -34,6 +34,15 @@ def serve(tmp_path, monkeypatch):
     return open_model
 
 
+@pytest.fixture(scope="module")
+def session(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("sprites")
+    config = InferenceConfig(model="sprites", device="cpu", negative_prompt=f"{FULL} shrinks")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GRADIO_TEMP_DIR", str(folder))
+        return open_session(config, folder)
+
+
 def generate(session, prompt, motion="", tab="generate"):
     request = GenerationRequest(tab, prompt, motion, OPTIONS)
     *_, result = session.generate(request)
@@ -57,8 +66,7 @@ def list_truncations(*arguments):
     ],
     ids=["generate", "compare", "attention", "timeline", "grid"],
 )
-def test_every_request_quotes_its_own_dropped_text_once(serve, tab, prompt, motion, dropped):
-    session = serve(model="sprites", negative_prompt=f"{FULL} shrinks")
+def test_every_request_quotes_its_own_dropped_text_once(session, tab, prompt, motion, dropped):
     for _ in range(2):
         notes = list_truncations(session, prompt, motion, tab)
         assert sorted(notes) == [("30", text) for text in dropped]
@@ -86,13 +94,13 @@ def test_backbones_report_dropped_text_with_and_without_a_motion(
     assert "motion prompt 'a a" in format_error_message(error.value)
 
 
-def test_captions_and_notes_shorten_a_long_prompt(serve):
+def test_captions_and_notes_shorten_a_long_prompt(serve, session):
     prompt = "a fox leaps into a snowdrift " * 60
-    caption = generate(serve(model="sprites"), prompt).caption
+    caption = generate(session, prompt).caption
     assert caption == f"{prompt[:297]}... · seed 7 · 1 step"
-    session = serve(model_selector=True)
-    values = session.limits.get_initial_values()
-    notes = session.read_form("tiny", "grid", prompt, "it jumps", *values).notes
+    selector = serve(model_selector=True)
+    values = selector.limits.get_initial_values()
+    notes = selector.read_form("tiny", "grid", prompt, "it jumps", *values).notes
     assert f"'{prompt[:297]}...'" in notes[0]
 
 
@@ -139,14 +147,16 @@ def test_a_prompt_at_the_limit_is_used_and_its_note_is_text_that_fits_a_phone(vi
 )
 def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, label, name):
     prompt = "a car " * 300 + "s"
-    visitor.reopen()
     visitor.tab(tab)
+    if tab != "Grid":
+        visitor.field("Prompt").fill("a car")
     box = paste(visitor, label, prompt)
-    visitor.open_tab.locator("button.start").click()
-    visitor.status.get_by_text(f"The {name} is longer than 1800 characters.").wait_for()
+    status = visitor.submit(visitor.open_tab.locator("button.start").click)
+    assert status.startswith(f"The {name} is longer than 1800 characters.")
     assert box.input_value() == prompt
     assert box.get_attribute("maxlength") == "10000"
     assert box.bounding_box()["height"] < 300  # the text scrolls
+    box.fill("a car")  # later tests share the page
 
 
 @pytest.mark.slow
@@ -155,8 +165,10 @@ def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, 
 def test_a_timeline_row_with_an_overlong_prompt_can_be_removed(visitor, length):
     from playwright.sync_api import expect
 
-    visitor.reopen()
     visitor.tab("Motion control")
+    visitor.settings(**{"Frames": "", "Motion prompt": ""})
+    expect(visitor.page.locator("#timeline-check [data-frames='16']")).to_be_attached()
+    expect(visitor.open_tab.get_by_role("alert")).to_have_count(0)
     paste(visitor, "Prompt", "x" * length)
     visitor.page.get_by_role("button", name="Add motion").click()
     rows = visitor.page.locator(".timeline-row:visible")

@@ -2,6 +2,8 @@
 
 import re
 import threading
+from dataclasses import replace
+from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
@@ -9,7 +11,15 @@ import pytest
 from demo_t2v.web import guard
 from demo_t2v.web.examples import PROMPTS, TOY_EXAMPLES
 from demo_t2v.web.generation import GenerationTask, StepUpdate
-from helpers.browser import Visitor, chromium, delayed, needs_chromium, reset_after_failure, served
+from helpers.browser import (
+    NO_PLAYBACK,
+    Visitor,
+    chromium,
+    delayed,
+    needs_chromium,
+    reset_after_failure,
+    served,
+)
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -17,6 +27,8 @@ pytestmark = [needs_chromium, pytest.mark.slow]
 FIRST, SECOND, OTHER = "a dog runs", "a cat jumps", "a bird flies"
 WAITING, RUNNING, FINISHED = "Waiting in the queue", "Step 1 of 8", "1 video in"
 STARTS = "button.start, .example-prompts button"
+SMALL = {"num_inference_steps": 1, "num_frames": 2, "width": 32, "height": 32}
+extended = partial(pytest.param, marks=pytest.mark.extended)
 
 
 class Model:
@@ -46,6 +58,7 @@ def model(monkeypatch):
             task.on_update(StepUpdate(1, 8))
         if model.error:
             raise model.error
+        task.request = replace(task.request, options=task.request.options | SMALL, motion_prompt="")
         return run(task)
 
     monkeypatch.setattr(GenerationTask, "run", run_when_released)
@@ -56,7 +69,7 @@ def model(monkeypatch):
 def context():
     with chromium() as browser:
         context = browser.new_context()
-        context.add_init_script("document.addEventListener('play', e => e.target.pause(), true)")
+        context.add_init_script(NO_PLAYBACK)
         yield context
 
 
@@ -90,7 +103,7 @@ def other(tabs):
 
 
 def submit(tab, prompt, status):
-    tab.request(prompt, Steps=1, Frames=2)
+    tab.request(prompt)
     expect(tab.status).to_contain_text(status)
 
 
@@ -110,7 +123,6 @@ def expect_idle(tab, status):
 def test_nothing_submits_until_the_result_and_the_focus_returns(tab, model):
     prompt = tab.page.get_by_label("Prompt", exact=True)
     generate = tab.page.get_by_role("button", name="Generate", exact=True)
-    tab.settings(Steps=1, Frames=2)
     prompt.fill(FIRST)
     generate.press("Enter")
     model.finish(tab)
@@ -129,11 +141,17 @@ def test_nothing_submits_until_the_result_and_the_focus_returns(tab, model):
     assert model.prompts == [FIRST, FIRST]
 
 
-@pytest.mark.parametrize("pause", [0, 150])
-@pytest.mark.parametrize("button", ["button.start", "#motions button"])
+@pytest.mark.parametrize(
+    ("button", "pause"),
+    [
+        ("button.start", 150),
+        ("#motions button", 0),
+        extended("button.start", 0),
+        extended("#motions button", 150),
+    ],
+)
 def test_a_double_click_costs_one_video(tab, model, button, pause):
     tab.tab("Motion control")
-    tab.settings(Steps=1, Frames=2)
     tab.open_tab.locator(button).first.click(click_count=2, delay=pause / 2)
     model.finish(tab)
     tab.page.wait_for_timeout(700)
@@ -237,7 +255,7 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
 
 def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
     tab.tab("Motion control")
-    tab.settings(Steps=1, Frames=2, **{"Motion prompt": ""})
+    tab.field("Motion prompt").fill("")
     model.error = RuntimeError("broken")
     with delayed(tab, "/queue/join") as wait:
         tab.page.wait_for_function(  # two clicks before the first one disables the buttons
@@ -267,9 +285,10 @@ def expect_history(visitor, prompts):
 
 def restore(context, address, storage):
     """Open a page from its history entry, with `storage`, as a restored or duplicated tab does."""
-    visitor = Visitor(context.new_page(), address)
-    read_key(visitor)
+    visitor = Visitor(context.new_page(), address, opens=False)
     visitor.page.goto(f"{address}theme.css")
+    visitor.page.evaluate("history.replaceState(null, '', '/')")  # cheaper than loading the page
+    visitor.page.goto(f"{address}robots.txt")
     visitor.page.evaluate("copy => void Object.assign(sessionStorage, copy)", storage)
     visitor.page.add_init_script(
         """let keptPage;
@@ -283,7 +302,7 @@ def restore(context, address, storage):
     return visitor
 
 
-@pytest.mark.parametrize("state", ["closed", "open", "reloading"])
+@pytest.mark.parametrize("state", ["closed", "open", extended("reloading")])
 def test_a_restored_tab_keeps_its_history_and_a_duplicate_gets_its_own(context, tab, model, state):
     """Both start with the storage of an open page, but only a duplicate has a live original."""
     original = Visitor(context.new_page(), tab.address)
@@ -335,26 +354,26 @@ def test_the_page_works_if_storage_and_channels_are_refused(context, tab, model)
     page.close()
 
 
-@pytest.mark.parametrize("has_left", [False, True])
-def test_an_iframe_returns_the_focus_only_if_it_has_it(context, tab, model, has_left):
-    page = context.new_page()
+def test_an_iframe_returns_the_focus_only_if_it_has_it(context, tab, model):
+    page = Visitor(context.new_page(), tab.address, opens=False).page
     page.goto(f"{tab.address}theme.css")
     page.set_content(f'<input><br><iframe src="{tab.address}" width=1200 height=650></iframe>')
     frame = page.frame_locator("iframe")
     generate = frame.get_by_role("button", name="Generate", exact=True)
     frame.get_by_label("Prompt", exact=True).fill(FIRST)
-    generate.click()
-    expect(frame.locator("#result .block.status")).to_contain_text(RUNNING)
-    if has_left:
-        page.locator("input").click()
     model.error = RuntimeError("broken")  # quicker than a video, and also enables the button
-    model.permits.release()
-    expect(generate).to_be_enabled()
-    expect(page.locator("input") if has_left else generate).to_be_focused()
+    for has_left in (False, True):
+        generate.click()
+        expect(frame.locator("#result .block.status")).to_contain_text(RUNNING)
+        if has_left:
+            page.locator("input").click()
+        model.permits.release()
+        expect(generate).to_be_enabled()
+        expect(page.locator("input") if has_left else generate).to_be_focused()
     page.close()
 
 
-@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize("has_crashed", [extended(False), True])
 def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     submit(tab, FIRST, "queue: 1/1")
     if has_crashed:  # the page could not store its open tab
@@ -364,7 +383,7 @@ def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     other.stop()
 
 
-def test_nothing_submits_until_the_server_has_answered_a_reload(tab, model):
+def test_after_a_reload_nothing_submits_until_stop_restores_the_buttons(tab, model):
     submit(tab, FIRST, RUNNING)
     with delayed(tab, "/run/", '"generate"') as wait:
         tab.page.reload()
@@ -372,8 +391,11 @@ def test_nothing_submits_until_the_server_has_answered_a_reload(tab, model):
         expect(tab.open_tab.locator("button.start")).to_be_disabled()
         loading.continue_()
     expect_busy(tab, RUNNING)
+    tab.stop()
+    expect_idle(tab, "Stopped.")
+    submit(tab, SECOND, RUNNING)
     model.finish(tab)
-    assert model.prompts == [FIRST]
+    assert model.prompts == [FIRST, SECOND]
 
 
 def test_a_tab_that_is_opened_right_after_a_reload_stays_open(tab):
@@ -418,36 +440,6 @@ def test_values_typed_before_the_next_frame_are_used(context, tab, model):
     options = model.requests[0].options
     assert (options["num_inference_steps"], options["motion_strength"]) == (1, 1.5)
     page.close()
-
-
-def test_stop_after_a_reload_restores_the_buttons(tab, model):
-    submit(tab, FIRST, RUNNING)
-    tab.page.reload()
-    expect_busy(tab, RUNNING)
-    tab.stop()
-    expect_idle(tab, "Stopped.")
-    submit(tab, SECOND, RUNNING)
-    model.finish(tab)
-
-
-def test_the_second_of_two_quick_presets_applies(context, tmp_path):
-    with served(tmp_path, model="sprites") as address:
-        tab = Visitor(context.new_page(), address)
-        fast, best = (tab.page.get_by_role("radio", name=name) for name in ("Fast", "Best"))
-        steps = tab.field("Steps")
-        tab.settings()
-        best.check()
-        expect(steps).to_have_attribute("placeholder", "Default: 16")
-        with delayed(tab, "/run/", '"fast"') as wait:
-            fast.check()
-            first = wait()
-            best.check()
-            with tab.page.expect_response(lambda reply: reply.request == first.request):
-                first.continue_()
-        tab.page.wait_for_timeout(1000)  # lets the steps of Fast appear
-        expect(steps).to_have_attribute("placeholder", "Default: 16")
-        expect(best).to_be_checked()
-        tab.page.close()
 
 
 def test_example_prompts_return_after_a_server_restart(

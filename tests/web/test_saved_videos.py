@@ -14,17 +14,21 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import read_video
+from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.web import server
 from demo_t2v.web.history import HISTORY_LENGTH
 from demo_t2v.web.request import TABS
 from demo_t2v.web.saving import DEFAULT_FOLDER, SavePolicy
+from demo_t2v.web.session import GenerationSession
 from helpers import in_process
 from helpers.browser import served
 from helpers.program import assert_one_line
+from helpers.quick_models import cached_loading  # noqa: F401
 from helpers.sensitive_model import save_sensitive_model
 from helpers.web_events import HTTP, KEY, create_page, find_submit_events, restore_paths, submit
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
 PRIVATE = SavePolicy(is_private=True)
 PROXIED = SimpleNamespace(headers=HTTP.headers | {"x-forwarded-for": "192.0.2.1"}, request=None)
 
@@ -40,9 +44,14 @@ def _work_in_a_new_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what `open_session` overwrites
 
 
+@pytest.fixture(scope="module")
+def loaded(model):
+    return server._load_model(InferenceConfig(model=model, device="cpu"))
+
+
 @pytest.fixture
-def session(model, tmp_path):
-    return server.open_session(InferenceConfig(model=model, device="cpu"), tmp_path / "served")
+def session(loaded, tmp_path):
+    return GenerationSession(loaded, tmp_path / "served")
 
 
 def read_records(folder=DEFAULT_FOLDER):
@@ -101,14 +110,13 @@ def test_a_repeated_request_leaves_the_folder_unchanged(session, tab):
     assert contents[0] == contents[1]
 
 
-@pytest.mark.parametrize("deleted", [0, 1])
 @pytest.mark.parametrize(
-    ("tab", "change", "suffixes"),
+    ("tab", "change", "suffixes", "deleted"),
     [
-        ("compare", {"seed": 31}, ["-seed-31"] * 2),
-        ("compare", {"num_inference_steps": 2}, ["-steps-2"] * 2),
-        ("grid", {"seed": 31}, ["-seed-31"] * 2),
-        ("generate", {"seed": 31}, ["-seed-31", "-seed-32"]),
+        ("compare", {"seed": 31}, ["-seed-31"] * 2, 0),
+        ("compare", {"num_inference_steps": 2}, ["-steps-2"] * 2, 1),
+        ("grid", {"seed": 31}, ["-seed-31"] * 2, 0),
+        ("generate", {"seed": 31}, ["-seed-31", "-seed-32"], 1),
     ],
 )
 def test_all_videos_get_a_suffix_if_one_name_is_taken(session, tab, change, suffixes, deleted):
@@ -137,6 +145,12 @@ def test_a_new_video_does_not_inherit_the_figure_of_a_deleted_one(session):
     (DEFAULT_FOLDER / list_saved_names(page)[0]).unlink()
     submit(page, "attention", seed=31)
     assert list_saved_names(page) == [f"1-a-car-falls-0-seed-31.{kind}" for kind in ("mp4", "webp")]
+
+
+def test_evaluation_does_not_warn_about_a_saved_figure(session, caplog):
+    submit(create_page(session, PRIVATE), "attention")
+    assert len(list_videos(DEFAULT_FOLDER)) == 1
+    assert "unused" not in caplog.text
 
 
 def test_the_page_names_only_the_files_that_are_still_saved(session):

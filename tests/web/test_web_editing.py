@@ -18,7 +18,15 @@ from demo_t2v.web.examples import EXAMPLE_SEED, TINY_EXAMPLES
 from demo_t2v.web.generation import GenerationTask
 from demo_t2v.web.saving import SavePolicy
 from helpers import in_process
-from helpers.browser import Visitor, chromium, delayed, needs_chromium, reset_after_failure, served
+from helpers.browser import (
+    NO_PLAYBACK,
+    Visitor,
+    chromium,
+    delayed,
+    needs_chromium,
+    reset_after_failure,
+    served,
+)
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -38,7 +46,7 @@ def window(tmp_path_factory, out):
     folder, saving = tmp_path_factory.mktemp("page"), SavePolicy(out, is_private=True)
     with served(folder, model_selector=True, saving=saving) as address, chromium() as browser:
         context = browser.new_context(viewport={"width": 1280, "height": 1000})
-        context.add_init_script("document.addEventListener('play', e => e.target.pause(), true)")
+        context.add_init_script(NO_PLAYBACK)
         visitor = Visitor(context.new_page(), address)
         visitor.page.on("response", lambda r: r.status < 500 or visitor.errors.append(r.url))
         yield visitor
@@ -109,18 +117,7 @@ def start(visitor):
 
 def submit(visitor, clicked=None):
     """Click a button, by default the open tab's, and return the status once the request ends."""
-    status = visitor.status.locator("[data-revision]")
-    before = int(status.get_attribute("data-revision"))
-    (clicked or visitor.open_tab.locator("button.start")).click()
-    visitor.page.wait_for_function(
-        """before => {
-            const { revision, busy } = document.querySelector('#status [data-revision]').dataset;
-            return revision > before && busy === undefined;
-        }""",
-        arg=before,
-    )
-    expect(visitor.page.locator("button.start:disabled")).to_have_count(0)
-    return status.inner_text()
+    return visitor.submit((clicked or visitor.open_tab.locator("button.start")).click)
 
 
 def expect_motion(visitor, text):
@@ -146,7 +143,9 @@ def test_typed_rows_stay_while_the_prompt_is_retyped(visitor):
     expect(visitor.page.locator(".timeline-head span:visible")).to_have_text(["Frame", "Motion"])
 
 
-@pytest.mark.parametrize("box", ["Motion", "Motion prompt"])
+@pytest.mark.parametrize(
+    "box", ["Motion", pytest.param("Motion prompt", marks=pytest.mark.extended)]
+)
 def test_a_copied_row_follows_the_prompt_until_it_is_edited(visitor, box):
     button(visitor, "Add motion").click()
     visitor.page.keyboard.type("a cat")
@@ -162,8 +161,7 @@ def test_a_copied_row_follows_the_prompt_until_it_is_edited(visitor, box):
 
 
 def test_a_speed_without_effect_gets_a_note_every_time(visitor):
-    type_into(visitor, "Prompt", "a tiger runs to the left in the forest")
-    visitor.settings(Frames=2, Seed=1)
+    visitor.settings(Frames=2, Seed=1, Prompt="a tiger runs to the left in the forest")
     assert "Speed" not in submit(visitor)
     type_into(visitor, "Speed", "fast")
     for _ in range(2):
@@ -178,7 +176,7 @@ def test_a_speed_without_effect_gets_a_note_every_time(visitor):
 def test_a_one_click_motion_can_be_undone(visitor, undo):
     visitor.page.get_by_role("radio", name="toys").check()
     visitor.settings(Frames=2)
-    type_into(visitor, "Prompt", prompt := "a cute dog runs quickly in the park")
+    visitor.field("Prompt").fill(prompt := "a cute dog runs quickly in the park")
     type_into(visitor, "Motion prompt", "it dances slowly")
     assert "Generated 'a dog in the park' instead" in submit(visitor, get_one_click_motion(visitor))
     expect_motion(visitor, "a dog jumps")
@@ -214,7 +212,7 @@ def test_a_click_that_cannot_be_applied_says_why(visitor):
 
 
 def test_a_refused_one_click_motion_changes_nothing(visitor):
-    type_into(visitor, "Motion prompt", TIMELINE)
+    visitor.field("Motion prompt").fill(TIMELINE)
     type_into(visitor, "Motion strength", "9")
     for _ in range(2):
         assert "Motion strength must be" in submit(visitor, get_one_click_motion(visitor))
@@ -227,7 +225,7 @@ def test_a_refused_one_click_motion_changes_nothing(visitor):
 def test_toys_reports_the_action_that_a_typed_motion_replaces(visitor, out, tmp_path):
     visitor.page.get_by_role("radio", name="toys").check()
     visitor.settings(Frames=2)
-    type_into(visitor, "Prompt", "a dog runs in the park")
+    visitor.field("Prompt").fill("a dog runs in the park")
     type_into(visitor, "Motion prompt", "it jumps")
     assert "Removed the action from the prompt" in submit(visitor)
     expect(visitor.field("Prompt")).to_have_value("a dog runs in the park")
@@ -375,7 +373,10 @@ def test_the_page_and_the_download_name_the_saved_file(visitor, out):
 
 @pytest.mark.parametrize(
     ("tab", "method", "kept"),
-    [("Compare", "_after_step", "1 of 2"), ("Generate", "_write_video_files", "3")],
+    [
+        pytest.param("Compare", "_after_step", "1 of 2", marks=pytest.mark.extended),
+        ("Generate", "_write_video_files", "3"),
+    ],
 )
 def test_stop_shows_the_videos_that_were_kept(visitor, hold, out, tab, method, kept):
     before = {*out.glob("*.mp4")}
@@ -417,7 +418,7 @@ def test_invalid_input_does_not_wait_and_notes_stay_with_their_visitor(visitor, 
     other.page.on("request", lambda sent: "/queue/join" in sent.url and joins.append(sent))
     type_into(other, "Prompt", "")
     assert "Enter a prompt" in submit(other)
-    type_into(other, "Prompt", DOG)
+    other.field("Prompt").fill(DOG)
     start(other)
     expect(other.status).to_contain_text("queue: 1/1")
     assert len(joins) == 1

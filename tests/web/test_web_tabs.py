@@ -9,7 +9,7 @@ import pytest
 
 from demo_t2v.web import guard, request_events, visitor
 from demo_t2v.web.generation import GenerationTask, StepUpdate
-from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.browser import NO_PLAYBACK, Visitor, chromium, needs_chromium, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = needs_chromium
@@ -20,7 +20,7 @@ def open_tab(tmp_path):
     """A function that opens another tab. All tabs share the browser's connections."""
     with served(tmp_path, max_queue=9, model="sprites") as address, chromium() as browser:
         context = browser.new_context()
-        context.add_init_script("document.addEventListener('play', e => e.target.pause(), true)")
+        context.add_init_script(NO_PLAYBACK)
         yield lambda: Visitor(context.new_page(), address)
 
 
