@@ -223,6 +223,25 @@ class Visitor:
         for label, value in values.items():
             self.field(label).fill(str(value))
 
+    def reset_form(self, **values):
+        """Open Motion control on Auto, with all text boxes empty except for `values`.
+
+        All boxes change in one frame, because each frame with a change is expensive in Gradio.
+        """
+        self.page.locator("#model input").first.check()
+        self.tab("Motion control")
+        self.settings()
+        self.page.locator(":is(#prompt, #motion-prompt) textarea, [id^=field-] input").evaluate_all(
+            """(boxes, values) => boxes.reverse().forEach(box => {
+                const label = box.closest('.block').querySelector('[data-testid=block-info]');
+                const text = `${values[label.textContent.trim()] ?? ''}`;
+                if (box.value === text) return;
+                box.value = text;
+                box.dispatchEvent(new Event('input', { bubbles: true }));
+            })""",
+            values,
+        )
+
     def advanced_settings(self):
         """Expand the advanced settings."""
         self._expand("Advanced settings", self.page.get_by_label("Scheduler"))

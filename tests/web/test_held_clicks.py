@@ -49,12 +49,7 @@ def window(context, tmp_path_factory):
 @pytest.fixture
 def visitor(window, request):
     """The shared page, in the Motion control tab with small settings and no motion prompt."""
-    window.page.get_by_role("radio", name="Auto").check()
-    window.tab("Motion control")
-    window.settings(Steps=2)
-    click(window, "Reset settings")
-    expect(window.field("Steps")).to_have_value("")
-    window.settings(**SMALL, **{"Prompt": DOG, "Motion prompt": ""})
+    window.reset_form(**SMALL, Prompt=DOG)
     with reset_after_failure(request, window):
         yield window
     errors, window.errors = window.errors, []

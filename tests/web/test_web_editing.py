@@ -55,12 +55,7 @@ def window(tmp_path_factory, out):
 @pytest.fixture
 def visitor(window, request):
     """The shared page, in the Motion control tab with small settings and no motion prompt."""
-    window.page.get_by_role("radio", name="Auto").check()
-    window.tab("Motion control")
-    window.settings(Steps=2)
-    button(window, "Reset settings").click()
-    expect(window.field("Steps")).to_have_value("")
-    window.settings(**SMALL, Prompt=DOG)
+    window.reset_form(**SMALL, Prompt=DOG)
     with reset_after_failure(request, window):
         yield window
     errors, window.errors = window.errors, []
@@ -172,7 +167,7 @@ def test_a_speed_without_effect_gets_a_note_every_time(visitor):
     assert "“Speed” has no effect with a motion strength of 0" in submit(visitor)
 
 
-@pytest.mark.parametrize("undo", ["key", "button"])
+@pytest.mark.parametrize("undo", [pytest.param("key", marks=pytest.mark.extended), "button"])
 def test_a_one_click_motion_can_be_undone(visitor, undo):
     visitor.page.get_by_role("radio", name="toys").check()
     visitor.settings(Frames=2)
@@ -189,6 +184,8 @@ def test_a_one_click_motion_can_be_undone(visitor, undo):
     expect(button(visitor, "Undo one-click motion")).to_be_hidden()
     visitor.field("Motion prompt").press("ControlOrMeta+Shift+z")
     expect_motion(visitor, "a dog jumps")
+    visitor.field("Motion prompt").press("ControlOrMeta+z")
+    expect_motion(visitor, "it dances slowly")
 
 
 def test_text_typed_after_a_one_click_motion_stays(visitor):

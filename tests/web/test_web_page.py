@@ -50,13 +50,22 @@ def visitor(window, request):
 
 
 def load_example(visitor, number=0):
-    """Reset the whole form except for the grid prompts, and load an example."""
+    """Reset the form except for the grid prompts, load an example, and return its paused video."""
     seed = visitor.page.get_by_label("Seed", exact=True)
     seed.fill("99")
     visitor.page.get_by_role("button", name="Reset settings").click()
     expect(seed).to_have_value("")
-    visitor.press(visitor.page.get_by_role("button", name=EXAMPLES[number].name))
+    visitor.page.get_by_role("button", name=EXAMPLES[number].name).click()
     expect(seed).to_have_value(str(EXAMPLE_SEED))
+    source = visitor.page.wait_for_function(
+        """name => {
+            const video = document.querySelector('#result video');
+            return video.currentSrc.endsWith(name) && video.readyState > 1 && video.currentSrc;
+        }""",
+        arg=EXAMPLES[number].file.name,
+    )
+    visitor.pause()
+    return visitor.page.request.get(source.json_value()).body()
 
 
 @pytest.fixture
@@ -304,8 +313,7 @@ def test_model_selector(visitor, tmp_path):
         page.get_by_role("radio", name="sprites").check()
         expect(speed).to_be_visible()
         expect(other.field("Guidance")).to_have_attribute("placeholder", "Default: 2.5")
-        load_example(other, 1)
-        assert other.videos(1) == [EXAMPLES[1].file.read_bytes()]
+        assert load_example(other, 1) == EXAMPLES[1].file.read_bytes()
         assert "--model=sprites " in other.command
 
         other.settings(Steps=3)
@@ -334,8 +342,7 @@ def test_generate_shows_progress_video_and_downloads(visitor, steps):
         """Measure the distance from the top of the panel to the command box."""
         return panel.locator(".command").bounding_box()["y"] - panel.bounding_box()["y"]
 
-    load_example(visitor, 1)  # the page opens with the first
-    visitor.videos(1)
+    load_example(visitor)
     place = below()
     page.get_by_label("Seed", exact=True).fill("5")
     visitor.request(PROMPT, Steps=7, Frames=2)
