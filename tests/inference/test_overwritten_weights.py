@@ -1,5 +1,6 @@
 """Nothing is recorded under the hash of weights that have changed since they were hashed."""
 
+import os
 import shutil
 from pathlib import Path
 from unittest.mock import patch
@@ -9,11 +10,14 @@ import pytest
 
 from demo_t2v import DemoPipeline
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import WeightsChangedError
 from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.training import provenance
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
@@ -79,24 +83,63 @@ def test_weights_that_change_before_loading_are_refused(change):
         plan_and_load(model, CONFIG)
 
 
+def link_and_touch():
+    Path("backup").hardlink_to(WEIGHTS)
+    Path("backup").unlink()
+    WEIGHTS.chmod(0o600)
+    WEIGHTS.touch()
+
+
 @pytest.mark.parametrize(
-    "change", [replace_by_renaming, WEIGHTS.unlink, lambda: WEIGHTS.chmod(0o600)]
+    "change", [replace_by_renaming, lambda: WEIGHTS.unlink(missing_ok=True), link_and_touch]
 )
 def test_loaded_model_outlives_changes_that_do_not_reach_it(change):
     runner = plan_and_load(resolve("model"), CONFIG)
     assert np.array_equal(generate(runner), generate(runner, change))
 
 
-def test_restored_file_is_trusted_only_if_the_model_was_idle():
+def test_batch_is_repeated_if_its_weights_were_overwritten_and_restored():
+    runner = plan_and_load(resolve("model"), CONFIG)
+    expected, original = generate(runner), WEIGHTS.read_bytes()
+    denoise, calls = runner.denoise, []
+
+    def denoise_first_with_other_weights(*arguments, **options):
+        if calls:
+            return denoise(*arguments, **options)
+        with WEIGHTS.open("r+b", buffering=0) as stream:
+            stream.seek(start := read_safetensors_header(WEIGHTS)[1])
+            stream.write(bytes(len(original) - start))
+            calls.append(denoise(*arguments, **options))
+            stream.seek(0)
+            stream.write(original)
+        return calls[0]
+
+    runner.denoise = denoise_first_with_other_weights
+    assert np.array_equal(generate(runner), expected)
+    assert not np.array_equal(runner.decode(calls[0].latents)[0], expected)
+
+
+def test_cached_model_is_loaded_again_after_a_write():
     loaded = {}
     runner = plan_and_load(resolve("model"), CONFIG, loaded=loaded)
-    flip_bit()
-    flip_bit()
     expected = generate(runner)
     with pytest.raises(WeightsChangedError):
-        generate(runner, lambda: (flip_bit(), flip_bit()))
+        generate(runner, flip_bit)
+    flip_bit()
     reloaded = plan_and_load(resolve("model"), CONFIG, loaded=loaded)
     assert np.array_equal(generate(reloaded), expected)
+
+
+def test_content_decides_whether_a_source_of_training_has_changed():
+    source = SourceModel("model", "model", ("unet",), "")
+    with patch.object(provenance, "is_cpu_training", lambda: True):
+        mapped = provenance.watch_sources({"base": source})
+    link_and_touch()
+    assert not mapped.has_changed()
+    before = WEIGHTS.stat()
+    flip_bit()
+    os.utime(WEIGHTS, ns=(before.st_atime_ns, before.st_mtime_ns))  # like `cp -p`
+    assert mapped.has_changed()
 
 
 def test_training_and_conversion_stop_when_their_base_is_overwritten(tmp_path):

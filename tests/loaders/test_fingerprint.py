@@ -2,7 +2,9 @@
 
 import os
 import shutil
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -72,6 +74,13 @@ def test_copy_that_keeps_the_size_and_mtime_is_hashed_again(model: Path) -> None
     first = compute_fingerprint(model)
     write(model, b"two")
     assert compute_fingerprint(model) != first
+
+
+def test_hash_of_a_file_from_the_future_is_cached(model: Path) -> None:
+    write(model, b"two", 4 * LONG_AGO)
+    with patch.object(fingerprint, "time", SimpleNamespace(time=lambda: time.time() + 60)):
+        compute_fingerprint(model)
+    assert any((get_cache_root() / "fingerprints").iterdir())
 
 
 def test_files_that_were_just_written_are_hashed_every_time(model: Path) -> None:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import WeightsChangedError
 from demo_t2v.inference.records import LORA_SCALING
 from demo_t2v.inference.request import build_manifest_settings
-from demo_t2v.loaders.fingerprint import hash_file
 from demo_t2v.loaders.mapped_weights import MappedWeights, list_weight_files
 from demo_t2v.weights.model import ModelInfo
 
@@ -19,14 +17,10 @@ from demo_t2v.weights.model import ModelInfo
 def watch_weights(model: ModelInfo) -> MappedWeights:
     """Watch the files of a model that is about to be loaded, and fix its fingerprint."""
     files = list_weight_files(model.folder, model.components_folder)
+    files = [file for file in files if file.parent.name not in model.single_files]
     files += [file.path for file in model.single_files.values()]
     _ = model.fingerprint
-    return MappedWeights(model.name, files, partial(_hash_weights, model))
-
-
-def _hash_weights(model: ModelInfo) -> list[str]:
-    singles = (hash_file(file.path) for file in model.single_files.values())
-    return [replace(model).fingerprint, *singles]  # a copy has no cached fingerprint
+    return MappedWeights(model.name, files)
 
 
 def check_fingerprint(model: ModelInfo, planned: str) -> None:

@@ -118,7 +118,7 @@ def compute_fingerprint(
         return compute_short_hash(
             f"{_ADAPTED_VERSION} {compute_fingerprint(folder)} {compute_fingerprint(base)}"
         )
-    if stored := _read_stored_fingerprint(folder):
+    if stored := read_stored_fingerprint(folder):
         return stored
     combined = hashlib.sha256()
     files = {file: file for pattern in MODEL_FILES for file in folder.glob(pattern)}
@@ -145,7 +145,7 @@ def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
     """
     if path.is_file():
         return compute_short_hash(_hash_files([path]))
-    return _read_stored_fingerprint(path) or hash_components(path, components)
+    return read_stored_fingerprint(path) or hash_components(path, components)
 
 
 def hash_components(folder: Path, components: Sequence[str] = DEMO_COMPONENTS) -> str:
@@ -158,7 +158,7 @@ def hash_components(folder: Path, components: Sequence[str] = DEMO_COMPONENTS) -
     return compute_short_hash(_hash_files(files))
 
 
-def _read_stored_fingerprint(folder: Path) -> str | None:
+def read_stored_fingerprint(folder: Path) -> str | None:
     """Return the fingerprint stored in a cached model folder, or None if there is none.
 
     A fingerprint stored outside the cache is ignored, because the model's files may have been
@@ -192,7 +192,8 @@ def hash_file(file: Path) -> str:
     # `cp -p` can keep the size and the mtime of the file that it overwrites, but not the ctime.
     key = os.fsencode(f"{file.resolve()} {stat.st_size} {stat.st_mtime_ns} {stat.st_ctime_ns}")
     is_large = stat.st_size >= _MIN_CACHED_BYTES
-    age = time.time() - max(stat.st_mtime, stat.st_ctime)
+    # A time in the future, as from another machine's clock, must not prevent caching.
+    age = min(abs(time.time() - moment) for moment in (stat.st_mtime, stat.st_ctime))
     with report_phase("hashing the weights") if is_large else nullcontext():
         if age <= _MIN_AGE_SECONDS or not stat.st_mtime_ns:  # some file systems have no mtimes
             return hash_path(file)

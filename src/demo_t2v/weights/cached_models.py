@@ -215,7 +215,7 @@ def _cache_pipeline(
         log_conversion(source, folder, size)
         with atomic_write(folder) as new:
             pipeline.save_pretrained(new)
-            mapped.check()
+            mapped.check(was_loading=True)
             clip = locate_clip and get_component_folder(locate_clip(), "clip")
             if clip and (clip / "config.json").is_file():  # for the regularization loss
                 shutil.copytree(clip, new / "clip")
