@@ -443,9 +443,11 @@ def test_files_and_source_of_a_custom_dataset_are_tracked(world, tmp_path, monke
 
 @pytest.mark.parametrize("moment", ["record_videos", "hash_video", "_compute_features"])
 @pytest.mark.parametrize("frames", [3, 26], ids=["short", "split"])
+@pytest.mark.parametrize("counted", [2, 1], ids=["sampled", "unsampled"])
 def test_video_that_vanishes_during_encoding_is_encoded_once_restored(
-    world, tmp_path, monkeypatch, caplog, moment, frames
+    world, tmp_path, monkeypatch, caplog, moment, frames, counted
 ):
+    monkeypatch.setattr(video_clips, "MAX_COUNTED_VIDEOS", counted)
     add_video(tmp_path / "clips", "a", 3)
     video = add_video(tmp_path / "clips", "b", frames)
     data = {"type": "folder", "folder": str(tmp_path / "clips"), "max_bad_share": 0.5}

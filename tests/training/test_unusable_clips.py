@@ -182,6 +182,40 @@ def test_many_vanished_videos_stop_the_run_at_once(tmp_path, monkeypatch, counte
         clips.clip(3, 0)
 
 
+def open_long_table(tmp_path, monkeypatch, missing=()):
+    """Open 12 rows, of which only 0, 3, 6 and 9 are checked at the start."""
+    monkeypatch.setattr(video_clips, "MAX_COUNTED_VIDEOS", 4)
+    write_dataset(tmp_path, "folder", 12, ())
+    clips = open_own(SimpleNamespace(frames=2, resolution=16), tmp_path / "clips")
+    remove_videos(tmp_path, missing)
+    clips.describe_missing()
+    return clips
+
+
+def remove_videos(tmp_path, numbers):
+    for number in numbers:
+        (tmp_path / f"clips/{number:02}.mp4").unlink()
+
+
+@pytest.mark.parametrize("missing", [(), (0, 1)])
+def test_unsampled_row_reveals_that_videos_have_vanished(tmp_path, monkeypatch, missing):
+    clips = open_long_table(tmp_path, monkeypatch, missing)
+    remove_videos(tmp_path, range(6, 12))
+    with pytest.raises(ClipError, match=r"2 of \d sampled videos have disappeared"):
+        clips.record_missing(7, FileNotFoundError())
+
+
+def test_unsampled_row_is_unusable_only_if_it_has_probably_vanished(tmp_path, monkeypatch):
+    clips = open_long_table(tmp_path, monkeypatch, missing=(1, 2))
+    clips.bad.max_share = 0.5
+    clips.record_missing(1, FileNotFoundError())
+    assert not clips.bad.reasons
+    remove_videos(tmp_path, (3, 7))
+    for row in (3, 7):
+        clips.record_missing(row, FileNotFoundError())
+    assert [*clips.bad.reasons] == ["03.mp4", "07.mp4"]
+
+
 def test_missing_video_keeps_its_file_extension(tmp_path):
     assert {find_video(tmp_path, key).name for key in ("a", "a.mp4")} == {"a.mp4"}
     assert find_video(tmp_path, "a.mov").name == "a.mov"

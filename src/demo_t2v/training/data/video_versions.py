@@ -41,8 +41,9 @@ class VideoChangeDetector:
         """Return the current state of a chunk's rows, with the digest of each video."""
         self._digests.clear()
         rows = self._chunks.read_row_versions(number)
-        if rows is None:
+        if rows is None or self.source is None:
             return None
+        self.source.expected = rows.videos
         videos = {}
         for name, version in rows.videos.items():
             with suppress(FileNotFoundError):  # reported when the video is decoded
