@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import VideoMAEConfig, VideoMAEForVideoClassification, VideoMAEModel
 
-from demo_t2v.core.errors import EvaluationError, UserError
+from demo_t2v.core.errors import EvaluationError, UserError, WeightsChangedError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import distances
 from demo_t2v.evaluation.distances import (
@@ -37,7 +37,9 @@ from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from helpers.in_process import run
 from helpers.precision import record_tf32, uses_tf32
 from helpers.reference_packages import needs_references, run_with_references
+from helpers.systems import needs_posix
 from helpers.tiny_i3d import write_tiny_i3d
+from helpers.weight_edits import flip_bit
 
 
 class Pixels(VideoFeatureExtractor):
@@ -416,6 +418,15 @@ def test_videomae_returns_the_classifier_input(tmp_path):
 
     with pytest.raises(EvaluationError, match=r"requires 4 frames, but got 3\. Pass --frames 4"):
         extractor.extract(frames[:3])
+
+
+@needs_posix("writing to a memory-mapped file")
+def test_overwritten_videomae_gives_no_features(tmp_path):
+    VideoMAEModel(VIDEOMAE).save_pretrained(tmp_path)
+    extractor = VideoMAE(tmp_path, device="cpu")
+    flip_bit(tmp_path / "model.safetensors")
+    with pytest.raises(WeightsChangedError):
+        extractor.features(VideoClip("clip", np.zeros((4, 16, 16, 3), np.uint8), 8, ""))
 
 
 def test_videomae_without_a_classifier_averages_all_tokens(tmp_path):

@@ -27,7 +27,7 @@ from transformers import (
     SiglipTokenizer,
 )
 
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError, WeightsChangedError
 from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor, compute_visibility_mask
@@ -56,8 +56,9 @@ from helpers.hub import FolderHub, hub_at
 from helpers.in_process import run
 from helpers.precision import record_tf32, uses_tf32
 from helpers.program import assert_one_line
-from helpers.systems import link_or_copy
+from helpers.systems import link_or_copy, needs_posix
 from helpers.tiny_clip import SIDE, write_tiny_clip
+from helpers.weight_edits import flip_bit
 
 
 def moving_texture(step: int, frames: int = 4, side: int = 64, seed: int = 0) -> np.ndarray:
@@ -102,6 +103,20 @@ def clip_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def embedder(clip_folder: Path) -> ClipEmbedder:
     return ClipEmbedder(str(clip_folder))
+
+
+@needs_posix("writing to a memory-mapped file")
+def test_overwritten_extractor_stores_no_features(clip_folder: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(clip_folder, tmp_path / "clip")
+    extractor = ClipEmbedder(str(folder), tmp_path / "cache", "cpu")
+    (folder / "model.safetensors").touch()
+    extractor.embed_prompt("a key falls")
+    flip_bit(folder / "model.safetensors")
+    with pytest.raises(WeightsChangedError):
+        extractor.features(clip(moving_texture(1)))
+    with pytest.raises(WeightsChangedError):
+        extractor.embed_prompt("a key falls")
+    assert not [*tmp_path.glob("cache/**/*.npy")]
 
 
 def estimate(metric: Metric, *clips: VideoClip) -> Estimate:

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -20,7 +21,7 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.training import provenance
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.weights.resolve import resolve
-from helpers import in_process
+from helpers import in_process, weight_edits
 from helpers.systems import needs_posix
 from helpers.tiny_adapter import adapter_training
 
@@ -28,6 +29,8 @@ pytestmark = needs_posix("writing to a memory-mapped file")
 WEIGHTS = Path("model/unet/diffusion_pytorch_model.safetensors")
 CONFIG = InferenceConfig(model="model", device="cpu", num_frames=2, num_inference_steps=1)
 JOBS = [Job("1", "a car", 0, 0)]
+flip_bit = partial(weight_edits.flip_bit, WEIGHTS)
+replace_by_renaming = partial(weight_edits.replace_by_renaming, WEIGHTS)
 
 
 @pytest.fixture(autouse=True)
@@ -35,21 +38,6 @@ def model(tmp_path, flat_folder, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     shutil.copytree(flat_folder, "model")
-
-
-def flip_bit():
-    """Change a weight in place. A second call restores it."""
-    with WEIGHTS.open("r+b") as stream:
-        stream.seek(-4, 2)
-        value = stream.read(1)[0]
-        stream.seek(-4, 2)
-        stream.write(bytes([value ^ 1]))
-
-
-def replace_by_renaming():
-    original = WEIGHTS.rename("original")
-    shutil.copyfile(original, WEIGHTS)
-    flip_bit()
 
 
 def generate(runner, during=lambda: None):

@@ -27,7 +27,6 @@ from demo_t2v.core.errors import (
     UserError,
     summarize_error,
 )
-from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.core.path_checks import describe_os_error, make_folder
@@ -37,6 +36,8 @@ from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.loaders.components import load_component
+from demo_t2v.loaders.fingerprint import hash_file
+from demo_t2v.loaders.mapped_weights import MappedWeights, watch_component
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import is_hub_id
 from demo_t2v.loaders.weight_variants import list_component_weight_files
@@ -64,6 +65,8 @@ class VideoFeatureExtractor(ABC):
     """SHA-256 prefix of the weights used in published results, or "" to accept any weights."""
     _cache_is_optional = False
     """If True, an inaccessible cache causes a warning instead of an error."""
+    _mapped: MappedWeights | None = None
+    """Watches the weight files of a model on the CPU, which stay memory-mapped."""
 
     def __init__(self, feature_cache: Path | None = None, max_frames: int | None = None) -> None:
         """Set up the metric cache, which stores the features of each video.
@@ -120,7 +123,24 @@ class VideoFeatureExtractor(ABC):
         if self._max_frames is not None and self._max_frames < len(frames):
             frames = frames[get_evenly_spaced_indices(len(frames), self._max_frames)]
         with prefix_errors(clip.name):
-            return self.extract(frames) if self._cache is None else self._extract_with_cache(frames)
+            if self._cache is None:
+                return self._extract_and_check(frames)
+            return self._extract_with_cache(frames)
+
+    def _extract_and_check(self, frames: ClipFrames) -> Features:
+        features = self.extract(frames)
+        self._check_weights()
+        return features
+
+    def _keep_watching(self, mapped: MappedWeights, device: str) -> None:
+        """Check weights that were just loaded and hashed, and keep checking those on the CPU."""
+        mapped.check(was_loading=True)
+        self._mapped = mapped if device == "cpu" else None
+
+    def _check_weights(self) -> None:
+        """Raise WeightsChangedError if the model may no longer have the weights of `sha256`."""
+        if self._mapped:
+            self._mapped.check()
 
     def _extract_with_cache(self, frames: ClipFrames) -> Features:
         """Return the frames' cached features, computing and caching them first if necessary.
@@ -139,7 +159,7 @@ class VideoFeatureExtractor(ABC):
         with self._handle_cache_errors(file), suppress(FileNotFoundError, ValueError, EOFError):
             features = np.load(file, allow_pickle=False)
             return features
-        features = self.extract(frames)
+        features = self._extract_and_check(frames)
         with self._handle_cache_errors(file):
             make_folder(file.parent)
             with atomic_write(file) as partial, partial.open("wb") as stream:
@@ -210,6 +230,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
             self.folder = resolve_component(source, *self.kinds)
             model_type = read_json_object(self.folder / "config.json")["model_type"]
             kind = getattr(transformers, self.kinds[model_type])
+            mapped = watch_component(self.folder)
             self.model = load_component(kind, self.folder, dtype=torch.float32).eval()
             self.tokenizer = self.load_tokenizer()
             self._processor = transformers.AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
@@ -225,9 +246,10 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         is_repository = is_hub_id(source)
         self.name = source if is_repository else self.folder.resolve().name
         self._hashes = {
-            file.name: hash_path(file) for file in list_component_weight_files(self.folder)
+            file.name: hash_file(file) for file in list_component_weight_files(self.folder)
         }
         self.sha256 = " ".join(self._hashes.values())
+        self._keep_watching(mapped, self.model.device.type)
         self.preprocessing = self._describe_preprocessing()
         super().__init__(feature_cache, max_frames)
 

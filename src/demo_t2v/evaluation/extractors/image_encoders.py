@@ -48,6 +48,7 @@ class ClipEmbedder(ImageFeatureExtractor):
             prompt, max_length=length, truncation=True, padding=padding, return_tensors="pt"
         ).input_ids
         embedding = self.model.get_text_features(input_ids=ids.to(self.model.device)).pooler_output
+        self._check_weights()
         return F.normalize(embedding, dim=-1)[0].cpu()
 
 

@@ -23,6 +23,8 @@ from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 from demo_t2v.evaluation.frame_stream import ClipFrames
 from demo_t2v.loaders.components import load_component
+from demo_t2v.loaders.fingerprint import hash_file
+from demo_t2v.loaders.mapped_weights import watch_component
 from demo_t2v.loaders.readers import read_json_object
 from demo_t2v.loaders.sources import find_file
 from demo_t2v.loaders.weight_variants import list_component_weight_files
@@ -139,10 +141,12 @@ class VideoMAE(VideoFeatureExtractor):
                 f"{str(error).rstrip('.')}. Expected {VIDEOMAE_WEIGHTS}."
             ) from None
         self._device = resolve_device(device, "auto")[0]
+        mapped = watch_component(folder)
         self._network = _load_model(folder).to(self._device).eval()
         self._size = self._network.config.image_size
         self._normalization = _read_normalization(folder / "preprocessor_config.json")
-        self.sha256 = " ".join(hash_path(file) for file in list_component_weight_files(folder))
+        self.sha256 = " ".join(hash_file(file) for file in list_component_weight_files(folder))
+        self._keep_watching(mapped, self._device)
         resize = f"{self._size}x{self._size}, bilinear, without antialiasing"
         self.preprocessing = {"resize": resize, **self._normalization}
         super().__init__(feature_cache)
