@@ -155,7 +155,9 @@ def test_checkpoint_is_the_same_model_as_final() -> None:
 def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixture) -> None:
     assert read_export_step(Path("run/final")) == 3
     assert resolve("run").folder == Path("run/final")
+    fingerprint = resolve("run").fingerprint
     Path("run/final/export.json").unlink()  # as in an earlier release
+    assert resolve("run").fingerprint == fingerprint
     train_ok()
     assert not Path("run/final/export.json").exists()
     assert resolve("run").folder == Path("run/final")
