@@ -8,7 +8,7 @@ actually used, so the CLI command built from that request reproduces the video.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any, Final
@@ -170,19 +170,27 @@ def _substitute_segment(
         substitutes.append(substitute)
     wanted = parse_actions(text)
 
-    def rank(substitute: str) -> tuple[int, int, int]:
+    def rank(substitute: str) -> tuple[int, int, int, int]:
         shown = parse_actions(substitute)
         actions = dict(shown).keys() & dict(wanted).keys()
-        return len(actions), len({*shown} & {*wanted}), substitutes.count(substitute)
+        directions = {each for _, each in shown if each} & {each for _, each in wanted}
+        votes = substitutes.count(substitute)
+        return len(actions), len({*shown} & {*wanted}), len(directions), votes
 
-    closest = max(sorted(substitutes), key=rank)
-    if rank(closest)[0] or len({(*parse_actions(each),) for each in substitutes}) == 1:
-        return closest
-    # No column has the action, and their own verbs differ: the dog walks, but the car drives.
-    motions = [motion for each in substitutes for motion in parse_prompt(each).motions]
-    direction = next((f"to the {m.direction}" for m in motions if m.direction), "")
-    speed = next((motion.speed for motion in motions if motion.speed), "")
-    return " ".join(filter(None, ["it moves", direction, speed]))
+    shared = set.intersection(*({*dict(parse_actions(each))} for each in substitutes))
+    return _generalize_verbs(max(sorted(substitutes), key=rank), shared | dict(wanted).keys())
+
+
+def _generalize_verbs(motion: str, kept_actions: Collection[str]) -> str:
+    """Replace the verbs of all other actions with "moves", because a dog walks but a car drives."""
+    clauses = motion.split(", then ")
+    for index, clause in enumerate(clauses):
+        for each in parse_prompt(clause).motions:
+            if each.action not in kept_actions:
+                verb = "moves" if index else "it moves"
+                direction = each.direction and f"to the {each.direction}"
+                clauses[index] = " ".join(filter(None, [verb, direction, each.speed]))
+    return ", then ".join(clauses)
 
 
 def _can_perform(model: str, prompt: str, motion: str, config: InferenceConfig) -> bool:
