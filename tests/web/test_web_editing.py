@@ -287,11 +287,15 @@ def test_the_attention_figure_is_saved_next_to_its_video(visitor, out):
     assert "Saved in" in submit(visitor)
     video, figure = list_names(visitor)
     assert out / figure == (out / video).with_suffix(".webp")
+    saved = hash_path(out / figure)
+    (out / figure).unlink()
     with visitor.page.expect_download() as download:
         visitor.panel.get_by_role("link", name="Download attention maps").click()
     assert download.value.suggested_filename == figure
     assert download.value.path().read_bytes()[8:12] == b"WEBP"
-    assert hash_path(download.value.path()) == hash_path(out / figure)
+    assert hash_path(download.value.path()) == saved
+    # A download refreshes the status, which also explains a download that fails.
+    expect(visitor.status).to_contain_text("Part of this result is no longer")
 
 
 def test_the_attention_figure_names_the_prompt_that_was_generated(visitor, monkeypatch):
