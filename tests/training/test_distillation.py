@@ -191,7 +191,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     own = (file for file in folder.rglob("*") if not file.is_relative_to(folder / "base"))
     assert read_base_model(folder / "unet").recorded
     assert {file.name for file in own if file.is_file()} == {
-        "model_index.json", "scheduler_config.json", LORA_WEIGHTS,
+        "export.json", "model_index.json", "scheduler_config.json", LORA_WEIGHTS,
     }  # fmt: skip
     model = resolve(str(folder))
     assert model.defaults.steps == 2
