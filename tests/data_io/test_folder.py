@@ -13,6 +13,7 @@ from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import list_shard_files
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.folder import find_clips, get_media_type, list_files
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered
 from helpers.systems import needs_linux, needs_posix, needs_symlinks
@@ -190,6 +191,8 @@ def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes, name: 
     assert {source.clip(row, 0).caption for row in range(5)} <= {"a dog", "a cat"}
     assert source.bad.reasons.keys() == {"empty.mp4", "text.mp4"}
     assert "1 of 5 videos are missing" in (source.describe_missing() or "")
+    os.mkfifo(tmp_path / "pipe.mp4")
+    assert not find_video(tmp_path, "pipe.mp4").exists()  # opening the pipe would block
 
 
 def test_missing_folder_raises(tmp_path: Path) -> None:
