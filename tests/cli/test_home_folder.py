@@ -14,7 +14,7 @@ TEXT_FLAGS = {
     *("--prompt", "--negative", "--motion", "--motion-prompt", "--content", "--against", "--data"),
     *("--name", "--caption-column", "--path-column", "--variant", "--speed", "--max-memory"),
     *("--device", "--host", "--auth", "--root-path", "--repo", "--base-model", "--license"),
-    *("--quote", "--vbench-version", "--caption"),
+    *("--quote", "--vbench-version", "--caption", "--time-columns"),
 }
 """All other options that accept a string, apart from choices and intervals, must be paths."""
 
