@@ -61,6 +61,7 @@ def test_videos_match_those_of_the_cpu(cli, gpu_cli, device, tmp_path, name):
 
 @needs_package("peft")
 @needs_package("datasets")
+@pytest.mark.extended_on_cpu
 def test_lora_trains_and_compares(cli, gpu_cli, shell, device, tmp_path):
     small = () if shell.on_gpu else ("--frames", 4, "--steps", 1)
     clips = tmp_path / "backward-clips"

@@ -103,6 +103,7 @@ def assert_trained(records: list[dict[str, float]]) -> None:
 
 
 @pytest.mark.parametrize("size", ["small", pytest.param("full", marks=pytest.mark.extended)])
+@pytest.mark.extended_on_cpu
 def test_recipe_stops_resumes_and_exports(shell, prepare, report_peak, size):
     """The full size takes the same path, but loads and writes tens of gigabytes."""
     if size == "full" and not shell.on_gpu:

@@ -356,6 +356,7 @@ def test_late_node_must_share_the_output_folder(workdir, nodes):
     assert not (workdir / "ray-unshared").exists()
 
 
+@pytest.mark.extended
 def test_cuda_waits_for_a_gpu_node(workdir, nodes):
     nodes.add("without a GPU")
     options = {"fault": "use_cpu_as_gpu", "variables": nodes.variables}

@@ -236,6 +236,7 @@ def test_bad_input_exits_with_code_2(arguments: list[str], message: str) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_cpu_mode_fills_the_tables(tmp_path: Path) -> None:
     names = [side.name for side in SIDES if "compiled" not in side.name]
     file = tmp_path / "results.json"
