@@ -130,7 +130,11 @@ def typeset(folder, sections, area):
 
 @pytest.mark.slow
 @needs_latex
-@pytest.mark.parametrize("area", [ARTICLE, CONFERENCE], ids=["article", "conference"])
+@pytest.mark.parametrize(
+    "area",
+    [ARTICLE, pytest.param(CONFERENCE, marks=pytest.mark.extended)],
+    ids=["article", "conference"],
+)
 @pytest.mark.parametrize("case", CASES)
 def test_every_value_is_legible_inside_the_text_area(case, area, get_section, tmp_path):
     section = get_section(case)
@@ -269,7 +273,12 @@ LIST_HIDDEN_CELLS = """() => [...document.querySelectorAll('.wide td, .wide th')
 @pytest.mark.slow
 @needs_chromium
 @pytest.mark.parametrize(
-    ("width", "media"), [(1366, "screen"), (1920, "screen"), (A4_WIDTH, "print")]
+    ("width", "media"),
+    [
+        (1366, "screen"),
+        pytest.param(1920, "screen", marks=pytest.mark.extended),
+        (A4_WIDTH, "print"),
+    ],
 )
 @pytest.mark.parametrize("case", [case for case in CASES if case not in LARGE_CASES])
 def test_no_cell_is_hidden_on_screen_or_on_paper(case, width, media, get_section, browser):

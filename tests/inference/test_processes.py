@@ -164,7 +164,15 @@ def deepspeed_launcher(command: str) -> list[object]:
 
 @needs_launcher
 @pytest.mark.slow
-@pytest.mark.parametrize("launcher", ["deepspeed", "accelerate", "torchrun", "fsdp"])
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        "deepspeed",
+        "torchrun",
+        pytest.param("accelerate", marks=pytest.mark.extended),
+        pytest.param("fsdp", marks=pytest.mark.extended),
+    ],
+)
 def test_two_process_losses_match_single_process(stages: Path, launcher: str) -> None:
     """Covers the training stage that adds the motion branch."""
     words = {

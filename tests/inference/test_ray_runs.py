@@ -154,6 +154,7 @@ def write_wan_lora(folder):
     save_file(tensors, folder / "wan.safetensors")
 
 
+@pytest.mark.extended
 def test_error_while_loading_is_reported_as_in_a_local_run(workdir):
     write_wan_lora(workdir)
     local = program.run(workdir, *GENERATE, "--lora", "wan.safetensors")
@@ -191,6 +192,7 @@ def test_fatal_error_keeps_the_finished_videos_of_its_batch(workdir):
     assert len(read_records(workdir / "ray")) == 1
 
 
+@pytest.mark.extended
 def test_failing_prompt_fails_alone(workdir):
     done = run_on_ray(workdir, "--batch-size", "3", fault="fail_one_prompt")
     assert done.returncode == 1
@@ -246,7 +248,8 @@ def test_deadly_batch_ends_the_run(workdir):
     assert len(read_records(workdir / "ray")) == 1
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.extended
 def test_deadly_load_ends_the_run(workdir, workers):
     done = run_on_ray(workdir, "--workers", str(workers), fault="die_while_loading")
     assert done.returncode == 1

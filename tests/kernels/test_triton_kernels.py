@@ -13,8 +13,8 @@ from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_pat
 TRITON = ROOT / ".venv/triton"
 SHARED_MEMORY_KIB = {80: 163, 86: 99, 89: 99, 90: 227}
 """The most that one program may use, by compute capability."""
-IN_CI = {"float16": [86], "bfloat16": [90]}
-"""The least shared memory, and Hopper's own instructions."""
+IN_CI = {"float16": [86], "bfloat16": []}
+"""The capability with the least shared memory, in the default dtype."""
 EXTENDED = pytest.mark.extended
 
 needs_triton = pytest.mark.skipif(

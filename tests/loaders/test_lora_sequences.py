@@ -155,9 +155,20 @@ def run_sequence(family: str, seed: int) -> None:
         assert {*pipe.get_active_adapters()} == {*state.active}, message
 
 
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(3), id="few"),
+        pytest.param(
+            range(3, int(os.environ.get("LORA_SEEDS", "12"))),
+            id="many",
+            marks=[pytest.mark.slow, pytest.mark.extended],
+        ),
+    ],
+)
 @pytest.mark.parametrize("family", LAYERS)
-def test_random_sequences_equal_weights_merged_by_hand(family: str) -> None:
-    for seed in range(int(os.environ.get("LORA_SEEDS", "12"))):
+def test_random_sequences_equal_weights_merged_by_hand(family: str, seeds: range) -> None:
+    for seed in seeds:
         run_sequence(family, seed)
 
 

@@ -102,7 +102,9 @@ def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("offload", ["model", "sequential"])
+@pytest.mark.parametrize(
+    "offload", [pytest.param("model", marks=pytest.mark.extended), "sequential"]
+)
 def test_compare_exchanges_loras_in_an_offloaded_model(tmp_path: Path, offload: str) -> None:
     loras.make_pipeline().save_pretrained(tmp_path / "model")
     for seed, name in enumerate("ab"):
@@ -196,7 +198,9 @@ def test_gpu_training_losses_match_cpu_losses(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("offload", ["none", "sequential"])
+@pytest.mark.parametrize(
+    "offload", [pytest.param("none", marks=pytest.mark.extended), "sequential"]
+)
 @pytest.mark.parametrize(
     ("pipeline", "components"),
     [(WanMotionPipeline, wan_components), (LTXMotionPipeline, ltx_components)],

@@ -53,6 +53,7 @@ def test_losses_gradients_and_exported_weights_match(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_documented_overrides_undo_the_two_main_differences(folder, monkeypatch):
     """In the official code, the attention maps are detached and all weights share one rate."""
     monkeypatch.setattr("demo_t2v.training.trainer.export_model", lambda *_: None)

@@ -204,6 +204,7 @@ def test_a_queued_request_outlasts_an_example_and_a_history_entry(tabs, model):
     assert model.prompts == [SECOND, OTHER, FIRST]
 
 
+@pytest.mark.extended
 def test_a_queued_request_outlasts_a_slow_example(tab, other):
     with delayed(tab, "/run/", '",null]') as wait:  # an example sends the key and no model
         tab.page.locator("#examples").get_by_role("button", name=TOY_EXAMPLES[0].name).click()
@@ -216,7 +217,7 @@ def test_a_queued_request_outlasts_a_slow_example(tab, other):
     other.stop()
 
 
-@pytest.mark.parametrize("status", [WAITING, RUNNING])
+@pytest.mark.parametrize("status", [extended(WAITING), RUNNING])
 def test_a_request_right_after_stop_keeps_its_status(tabs, model, status):
     tab, other = tabs
     if status == WAITING:
@@ -302,7 +303,7 @@ def restore(context, address, storage):
     return visitor
 
 
-@pytest.mark.parametrize("state", ["closed", "open", extended("reloading")])
+@pytest.mark.parametrize("state", ["closed", extended("open"), extended("reloading")])
 def test_a_restored_tab_keeps_its_history_and_a_duplicate_gets_its_own(context, tab, model, state):
     """Both start with the storage of an open page, but only a duplicate has a live original."""
     original = Visitor(context.new_page(), tab.address)
@@ -398,6 +399,7 @@ def test_after_a_reload_nothing_submits_until_stop_restores_the_buttons(tab, mod
     assert model.prompts == [FIRST, SECOND]
 
 
+@pytest.mark.extended
 def test_a_tab_that_is_opened_right_after_a_reload_stays_open(tab):
     tab.tab("Motion control")
     with delayed(tab, "/run/", '"decompose"') as wait:
