@@ -94,6 +94,7 @@ def test_complete_cache_needs_neither_its_videos_nor_write_access(
         ("0.29", "finished.yaml", "latents"),
         ("0.30", "finished.yaml", "latents"),
         ("0.31", "finished.yaml", "latents"),
+        slow("0.32", "finished.yaml", "latents"),
     ],
 )
 def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, tmp_path) -> None:
@@ -108,6 +109,7 @@ def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, t
     [
         slow("0.11", "shards-cached.yaml", "runs/shards-cached/latents"),  # unrecorded shards
         ("0.29", "ranges.yaml", "ranges-latents"),  # a copied table with time ranges
+        ("0.32", "shards.yaml", "shards-latents"),  # copied shards, packed with `--time-columns`
     ],
 )
 def test_checking_the_inputs_once_keeps_the_features(release, config, folder, tmp_path) -> None:
@@ -210,3 +212,14 @@ def test_cache_outlives_a_placeholder_shard(tmp_path: Path) -> None:
     cache = encode_shards(stored)
     assert b"a frog falls" in cache
     assert b"a bell falls" in cache
+
+
+def test_cache_is_kept_only_for_the_same_time_columns(tmp_path: Path) -> None:
+    stored = unpack("0.32", tmp_path, "model", "footage", "unfinished.yaml", "ranges-latents")
+    command = "data encode --config unfinished.yaml --time-columns"
+    latents = read_feature(stored / "ranges-latents", "latents")["latents"].tobytes()
+    before = read_times(stored, "ranges-latents/*.safetensors")
+    succeed(stored, command, "a,b:frames")
+    assert read_times(stored, "ranges-latents/*.safetensors") == before
+    succeed(stored, command, "a,c:frames")
+    assert read_feature(stored / "ranges-latents", "latents")["latents"].tobytes() != latents

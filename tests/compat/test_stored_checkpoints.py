@@ -165,6 +165,16 @@ def test_runs_with_a_config_record_resume(release, name, options, tmp_path, capl
     assert [*map(signal.getsignal, signals)] == handlers  # the host program keeps its handlers
 
 
+def test_killed_run_resumes_with_its_time_columns_and_removes_its_lock(tmp_path, caplog) -> None:
+    stored = unpack("0.32", tmp_path)
+    lock = stored / "runs/unfinished/.lock"
+    assert lock.exists()
+    # Only `settings.json` has the columns, without which the table is ambiguous.
+    stderr = resume_and_compare(stored, "unfinished", "train --config unfinished.yaml")
+    assert_no_change_is_reported(stderr + caplog.text)
+    assert not lock.exists()
+
+
 def test_requeued_job_continues_its_run(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
@@ -231,6 +241,7 @@ def test_change_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None
         ("0.29", "finished", "--config finished.yaml"),
         ("0.30", "finished", "--config finished.yaml"),
         ("0.31", "finished", "--config finished.yaml"),
+        slow("0.32", "finished", "--config finished.yaml"),
         *(
             slow("0.29", name, f"--config {name}.yaml")
             for name in ("restarted", "full", "distilled")

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -46,12 +47,14 @@ LOST_VIDEOS = {
     "0.29": (ALL, ()),
     "0.30": (ALL, ()),
     "0.31": (ALL, ()),
+    "0.32": (ALL, ()),
 }
 """For each release with finished folders: the videos to delete, and the folders to leave alone.
 
 No command writes `outputs-asked`, `outputs-pictures` has former defaults, and the other
 exceptions depend on the built-in weights.
 """
+WITH_BUILT_IN_MODELS = ("0.8", "0.28", "0.29", "0.30", "0.31", "0.32")
 
 
 def read_commands(release: str, stored: Path) -> list[str]:
@@ -65,7 +68,7 @@ def read_manifests(stored: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize(
-    "release", [name if name == "0.31" else slow(name) for name in LOST_VIDEOS]
+    "release", [name if name in ("0.31", "0.32") else slow(name) for name in LOST_VIDEOS]
 )
 def test_finished_videos_are_not_generated_again(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
@@ -73,6 +76,19 @@ def test_finished_videos_are_not_generated_again(release: str, tmp_path: Path) -
     for command in read_commands(release, stored):
         done = succeed(stored, command)
         assert done.stdout == "" or command.startswith("grid"), command
+    assert read_manifests(stored) == before
+
+
+def test_wan_videos_are_finished_only_for_their_recorded_expert(tmp_path: Path) -> None:
+    stored = unpack("0.32", tmp_path)
+    _, command = read_commands("0.32", stored)
+    before = read_manifests(stored)
+    for name in ("ink_HN", "ink_low_noise"):
+        shutil.copy(stored / "ink_high_noise.safetensors", stored / f"{name}.safetensors")
+    assert succeed(stored, command.replace("ink_high_noise", "ink_HN")).stdout == ""
+    done = run(stored, command.replace("ink_high_noise", "ink_low_noise"))
+    assert done.returncode == 2
+    assert re.search(r"generated with .*expert .*high.*--overwrite", done.stderr)
     assert read_manifests(stored) == before
 
 
@@ -121,7 +137,7 @@ def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None
             assert is_same(found, frames[video]), video
             continue
         assert read_video(video)[1] == pytest.approx(rates[video], abs=0.01), video
-        if release in ("0.8", "0.28", "0.29", "0.30", "0.31"):  # videos of built-in models
+        if release in WITH_BUILT_IN_MODELS:
             assert new["model_hash"] == record["model_hash"], video
         elif release != "0.1":  # 0.1 used other codec settings
             assert np.abs(found - frames[video]).mean() < 1, video

@@ -116,6 +116,7 @@ def test_synthetic_scores_go_into_cards_and_reports(release, model, scores, tmp_
         ("0.29", "videos.json comparison/*.json"),
         ("0.30", "comparison/*.json"),
         ("0.31", "comparison/*.json"),
+        slow("0.32", "videos.json comparison/fast-*-0.json"),
     ],
 )
 def test_report_finds_the_evaluated_videos(release, patterns, tmp_path) -> None:
@@ -439,3 +440,33 @@ def test_report_shows_the_note_about_a_mixed_folder(tmp_path: Path) -> None:
     results = read_json(stored / "results.json") | read_json(stored / "notes.json")
     write_json(stored / "results.json", results)
     assert "1-a-frog-falls-0.mp4" in write_report(stored, "results.json")  # only in the note
+
+
+def test_flow_scores_of_two_estimator_versions_get_their_own_rows(tmp_path: Path) -> None:
+    earlier = unpack("0.31", tmp_path, "comparison") / "comparison/base.json"
+    stored = unpack("0.32", tmp_path, "comparison")
+    report = write_report(stored, earlier, "comparison/fast-training-seed-0.json")
+    rows = [row for row in list_rows(report) if row[0].startswith("flow score")]
+    assert [row[2:4] for row in rows] == [["0", "-"], ["-", "0"]], report
+
+
+def test_labeled_comparison_is_repeated_without_generating_a_video(tmp_path: Path) -> None:
+    stored = unpack("0.32", tmp_path)
+    out = stored / "comparison"
+    videos = read_times(out, "*/*.mp4", "*/manifest.jsonl")
+    scores = {file: read_values(file) for file in out.glob("*.json")}
+    (out / "report.md").unlink()
+    succeed(stored, read_lines(stored / "scoring.txt")[0])
+    assert read_times(out, "*/*.mp4", "*/manifest.jsonl") == videos
+    assert sorted(out.glob("*.json")) == sorted(scores)
+    for file, values in scores.items():
+        assert read_values(file) == pytest.approx(values, rel=0.02), file
+    assert FLICKERING in list_tested_metrics((out / "report.md").read_text("utf-8"), "slow", "fast")
+    assert not (out / ".changed").exists()
+
+
+@pytest.mark.slow
+def test_comparison_reads_the_step_of_a_model_from_its_export_record(tmp_path: Path) -> None:
+    stored = unpack("0.32", tmp_path, "model", "runs/full/final")  # no other record of the step
+    succeed(stored, "compare dog --steps 1 --frames 4 --run runs/full --model model --out new")
+    assert "final (step 2)" in (stored / "new/report.md").read_text("utf-8")

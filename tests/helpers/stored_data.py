@@ -44,6 +44,7 @@ COMMITS = {
     "0.29": "56498079",
     "0.30": "b6250c83",
     "0.31": "d7bbe454",
+    "0.32": "150311bc",
 }
 """The commit of each release that has stored data, which is also the name of its folder."""
 _ARCHIVE = "stored.tar.xz"
