@@ -186,7 +186,7 @@ def main(demo: str) -> dict[str, Any]:
     with (
         mock.patch.object(memory, "get_ram_and_swap", return_value=16 * 10**9),
         mock.patch("demo_t2v.core.host_resources.HAS_GROWING_SWAP", False),
-        # Hashing the sparse files of a full-size model takes over a minute.
+        # Hashing the sparse files of a full-size model takes about a minute.
         mock.patch("demo_t2v.loaders.fingerprint.hash_path", return_value="0" * 64),
     ):
         try:

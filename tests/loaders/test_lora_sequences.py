@@ -1,6 +1,6 @@
 """After any sequence of LoRA calls, the model equals one whose weights were merged by hand.
 
-Set `LORA_SEEDS` to try more sequences.
+To try more sequences, set `LORA_SEEDS` and pass `-m extended`.
 """
 
 import os
