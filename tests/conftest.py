@@ -107,6 +107,12 @@ def skip_compiler_optimizations() -> None:
     os.environ.setdefault("TORCH_EXTENSIONS_DIR", str(cache / "torch_extensions/demo-t2v-tests"))
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let `extended` imply `slow`, so that `make test` runs nothing that CI skips."""
+    if item.get_closest_marker("extended"):
+        item.add_marker(pytest.mark.slow)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Skip the tests that need a hidden GPU, and schedule long files first."""
     for item in items:

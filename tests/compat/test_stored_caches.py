@@ -18,12 +18,12 @@ from helpers.stored_data import (
     locate,
     read_times,
     run,
-    slow,
     succeed,
     unpack,
     write_gray_video,
     write_lora_config,
 )
+from helpers.variations import slow
 
 
 def read_feature(cache: Path, name: str) -> dict[str, np.ndarray]:

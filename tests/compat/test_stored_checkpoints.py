@@ -22,13 +22,13 @@ from helpers.stored_data import (
     read_records,
     read_times,
     run,
-    slow,
     succeed,
     unpack,
     write_json,
     write_lora_config,
 )
 from helpers.systems import needs_deepspeed
+from helpers.variations import slow
 
 LORA = "pytorch_lora_weights.safetensors"
 EARLY_LOSSES = {

@@ -25,12 +25,12 @@ from helpers.stored_data import (
     read_json,
     read_lines,
     read_manifest,
-    slow,
     succeed,
     unpack,
     write_json,
     write_lora_config,
 )
+from helpers.variations import slow
 
 PROMPT = "鲨鱼在沙丘上飞"
 """A prompt that the models of 0.7 and later know."""

@@ -24,12 +24,12 @@ from helpers.stored_data import (
     read_records,
     read_times,
     run,
-    slow,
     succeed,
     unpack,
     write_gray_video,
 )
 from helpers.systems import needs_posix
+from helpers.variations import slow
 
 FIRST, LAST, ALL = slice(1), slice(-1, None), slice(None)
 LOST_VIDEOS = {

@@ -20,11 +20,11 @@ from helpers.stored_data import (
     read_lines,
     read_times,
     run,
-    slow,
     succeed,
     unpack,
     write_json,
 )
+from helpers.variations import slow
 
 FLICKERING = "temporal flickering"
 BENCHMARK_SETTINGS = ("prompts_sha256", "real_videos")

@@ -134,7 +134,6 @@ def test_loras_are_loaded_before_compiling(
     assert order == ["LoRAs", "compile"]
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_cli_output_matches_with_and_without_compile(tmp_path: Path) -> None:
     """Uses the real compiler and a LoRA."""

@@ -124,9 +124,7 @@ def start_at(start):
     return SimpleNamespace(integers=lambda count: min(start, count - 1))
 
 
-@pytest.mark.parametrize(
-    "starts", [4, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.extended])]
-)
+@pytest.mark.parametrize("starts", [4, pytest.param(200, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("name", slow_except(VIDEOS, *QUICK_VIDEOS))
 def test_seeking_never_changes_the_frames(tmp_path, set_scanned, name, starts):
     kind = VIDEOS[name]

@@ -542,7 +542,6 @@ def test_a_folder_is_measured_with_a_cache(tmp_path, i3d_file):
     assert results() == first
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 @needs_references
 def test_values_match_torch_fidelity_end_to_end(tmp_path):

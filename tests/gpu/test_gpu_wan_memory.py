@@ -30,7 +30,6 @@ def save_model(shell: Shell, folder: Path) -> None:
             save_wan(folder, experts=1)
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 @needs_sparse_files
 @pytest.mark.parametrize("offload", WAN)

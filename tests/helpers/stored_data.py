@@ -54,11 +54,6 @@ _WITH_FILE_TIMES = (*_IN_SHARED_ARCHIVE, "0.5")
 Done = subprocess.CompletedProcess[str]
 
 
-def slow(*values: object) -> Any:
-    """Return a test case that is marked `slow`."""
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 def locate(release: str, name: str) -> Path:
     """Return the path of a file that is stored next to a release's archive."""
     return RELEASED / COMMITS[release] / name

@@ -1,9 +1,25 @@
-"""Selects the cases of a parametrized test that `make test` runs."""
+"""Selects the cases of a parametrized test that `make test` and CI run."""
 
 import pytest
+
+
+def slow(*values):
+    """Return a case that `make test` skips."""
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def extended(*values):
+    """Return a case that CI and `make test` skip."""
+    return pytest.param(*values, marks=pytest.mark.extended)
 
 
 def slow_except(cases, *quick):
     """Mark all cases as `slow` except for `quick`, which should cover every branch."""
     assert all(case in cases for case in quick)
-    return [pytest.param(case, marks=() if case in quick else pytest.mark.slow) for case in cases]
+    return [case if case in quick else slow(case) for case in cases]
+
+
+def extended_except(cases, *in_ci):
+    """Mark all cases as `extended` except for `in_ci`, which should cover every branch."""
+    assert all(case in cases for case in in_ci)
+    return [case if case in in_ci else extended(case) for case in cases]

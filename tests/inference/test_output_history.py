@@ -27,7 +27,6 @@ from helpers.output_model import (
 )
 from helpers.program import assert_one_line
 
-EXTENDED = [pytest.mark.slow, pytest.mark.extended]
 DELETE = ("delete all", 0)
 DEER = "a deer walks"
 SEEDED_ROWS = (("x", DEER, "", "7"), ("y", "a cat", "", ""))
@@ -63,7 +62,9 @@ def folder(cli):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(4), pytest.param(range(4, 200), marks=EXTENDED)], ids=["few", "many"]
+    "seeds",
+    [range(4), pytest.param(range(4, 200), marks=pytest.mark.extended)],
+    ids=["few", "many"],
 )
 def test_random_commands_give_the_videos_of_an_empty_folder(cli, seeds):
     for seed in seeds:

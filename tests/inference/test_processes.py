@@ -401,7 +401,6 @@ def test_all_processes_keep_edited_videos(
 
 @needs_package("ray")
 @pytest.mark.usefixtures("ray_home")
-@pytest.mark.slow
 @pytest.mark.extended
 @needs_proc
 def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, str]) -> None:

@@ -162,7 +162,7 @@ def run_sequence(family: str, seed: int) -> None:
         pytest.param(
             range(3, int(os.environ.get("LORA_SEEDS", "12"))),
             id="many",
-            marks=[pytest.mark.slow, pytest.mark.extended],
+            marks=pytest.mark.extended,
         ),
     ],
 )

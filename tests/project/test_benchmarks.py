@@ -36,7 +36,6 @@ from helpers.program import PYTHON, ROOT
 FOLDER = ROOT / "benchmarks"
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "shown"),

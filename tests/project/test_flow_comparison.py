@@ -76,7 +76,6 @@ def test_rows_are_selected_and_kept_apart_by_step_count(tmp_path, monkeypatch, c
     assert len(encoders) == 3
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_interrupted_comparison_resumes(weights, tmp_path, monkeypatch, capsys):
     def interrupt(*_):

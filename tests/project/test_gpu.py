@@ -245,7 +245,6 @@ def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -
 
 
 @needs_sparse_files
-@pytest.mark.slow
 @pytest.mark.extended
 def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
     for row in counted("training"):

@@ -235,7 +235,6 @@ def test_bad_input_exits_with_code_2(arguments: list[str], message: str) -> None
     assert message in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_cpu_mode_fills_the_tables(tmp_path: Path) -> None:
     names = [side.name for side in SIDES if "compiled" not in side.name]
@@ -269,7 +268,6 @@ def test_cpu_mode_fills_the_tables(tmp_path: Path) -> None:
     assert len(comparisons) == 8 + 4 + 2 + 3 + 5 + bool(has_recipe)
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_cpu_mode_compiles_diffusers() -> None:
     done = run_benchmark("--cpu", "--sides", "diffusers-compiled", "diffusers-compiled-batch")

@@ -56,7 +56,6 @@ def test_cpu_cells_show_two_different_videos(notebook, tmp_path: Path):
     assert cells["official"].outputs == cells["lora"].outputs == []
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_commands_of_the_gpu_cells_run_on_small_official_files(notebook, tmp_path: Path):
     (tmp_path / "models/demo").mkdir(parents=True)

@@ -212,7 +212,6 @@ def test_journey_from_download_to_evaluation(journey: Journey, source: str) -> N
     journey.evaluate()
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_lora_with_an_added_branch_loads_by_every_printed_route(journey: Journey) -> None:
     journey.obtain("models/modelscopet2v")
@@ -228,7 +227,6 @@ def test_lora_with_an_added_branch_loads_by_every_printed_route(journey: Journey
     journey.check_loads_trained_model(f"{generate} OUT")
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_lora_run_without_a_branch_is_a_model_after_the_cache_is_deleted(journey: Journey) -> None:
     journey.obtain("models/modelscopet2v")

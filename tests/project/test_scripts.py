@@ -115,7 +115,6 @@ def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.extended
 def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) -> None:
     out = tmp_path / "sprites"
@@ -240,7 +239,6 @@ def test_venv_writes_bytecode_in_a_container(tmp_path: Path) -> None:
     assert len(list(tmp_path.glob("__pycache__/package.*.pyc"))) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_encoder_comparison_runs_at_small_scale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -57,7 +57,7 @@ def check_refusal(data, message):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(10), pytest.param(range(10, 300), marks=[pytest.mark.slow, pytest.mark.extended])],
+    [range(10), pytest.param(range(10, 300), marks=pytest.mark.extended)],
     ids=["few", "many"],
 )
 def test_random_edits_and_interruptions_keep_the_cache_consistent(tmp_path, seeds):

@@ -79,7 +79,6 @@ def test_fp16_run_with_workers_previews_and_validation_resumes(world, tmp_path):
     assert "Resuming after step 1" in done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("words", [[], ["--from-scratch", "resolution=32"]], ids=["lora", "new"])
 def test_training_on_clips_runs_on_the_gpu(tmp_path, words):

@@ -201,7 +201,6 @@ def test_cli_trains_on_the_gpu_with_a_vae_that_overflows(world: Path, tmp_path: 
 
 @needs_references
 @needs_sparse_files
-@pytest.mark.slow
 @pytest.mark.extended
 def test_official_recipe_stays_within_its_operation_budget() -> None:
     done = subprocess.run(

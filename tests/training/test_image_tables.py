@@ -42,7 +42,7 @@ def write_table(file, rows):
 @pytest.mark.parametrize("with_videos", [False, True])
 @pytest.mark.parametrize(
     "seeds",
-    [range(6), pytest.param(range(6, 60), marks=[pytest.mark.slow, pytest.mark.extended])],
+    [range(6), pytest.param(range(6, 60), marks=pytest.mark.extended)],
     ids=["few", "many"],
 )
 def test_bad_rows_are_skipped_and_batches_have_one_shape(

@@ -52,7 +52,6 @@ def test_losses_gradients_and_exported_weights_match(folder):
         assert relative_error(update, GOLDEN[f"update.{group}"]) < 2e-2
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_documented_overrides_undo_the_two_main_differences(folder, monkeypatch):
     """In the official code, the attention maps are detached and all weights share one rate."""

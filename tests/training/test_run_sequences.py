@@ -10,10 +10,7 @@ from helpers.sensitive_model import save_sensitive_model
 SEEDS = [
     *range(4),
     *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 30)),
-    *(
-        pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.extended])
-        for seed in range(30, 200)
-    ),
+    *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(30, 200)),
 ]
 
 

@@ -49,9 +49,7 @@ def submit(tab, status):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "limit", [3, pytest.param(5, marks=[pytest.mark.slow, pytest.mark.extended])]
-)
+@pytest.mark.parametrize("limit", [3, pytest.param(5, marks=pytest.mark.extended)])
 def test_stopping_and_closing_work_with_requests_in_many_tabs(
     open_tab, canceled, monkeypatch, limit
 ):
@@ -76,7 +74,6 @@ def test_stopping_and_closing_work_with_requests_in_many_tabs(
     extra.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_a_visitor_who_was_offline_sees_a_message(open_tab, canceled):
     tab = open_tab()
@@ -89,7 +86,6 @@ def test_a_visitor_who_was_offline_sees_a_message(open_tab, canceled):
     expect(tab.panel.get_by_role("button", name="Stop")).to_be_hidden()
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 def test_the_page_works_after_its_folder_is_deleted(open_tab, tmp_path):
     tab = open_tab()

@@ -24,7 +24,6 @@ sys.exit(code)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="relies on Linux's ru_maxrss")
 def test_full_size_conversion_is_complete_and_uses_little_memory(tmp_path: Path) -> None:

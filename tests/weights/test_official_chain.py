@@ -26,7 +26,7 @@ def test_token_ids_and_embeddings_match(pipeline):
 
 @pytest.mark.parametrize(
     "case",
-    ["quick", "long", pytest.param("defaults", marks=[pytest.mark.slow, pytest.mark.extended])],
+    ["quick", "long", pytest.param("defaults", marks=pytest.mark.extended)],
 )
 def test_latents_and_frames_match(pipeline, case):
     latents, frames = generate_chain_case(pipeline, case)
