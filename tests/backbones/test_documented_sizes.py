@@ -19,6 +19,7 @@ from demo_t2v.weights.single_file import TransformerFile, load_connectors
 from helpers.community_files import save_gguf
 from helpers.tiny_ltx2 import ltx2_components, ltx2_scheduler
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
+from helpers.variations import extended
 
 
 def list_timesteps(pipeline: Any, size: tuple[int, ...], steps: int, **options: Any) -> list[float]:
@@ -141,7 +142,7 @@ def test_wan_and_ltx_tiles_line_up() -> None:
     assert_tiles_line_up(ti2v, 704, 1280, scale=8, channels=12)
 
 
-@pytest.mark.parametrize(("version", "count"), [("2.0", 3), ("2.3", 4)])
+@pytest.mark.parametrize(("version", "count"), [extended("2.0", 3), ("2.3", 4)])
 def test_ltx2_runs_only_the_guidance_passes_that_have_an_effect(version: str, count: int) -> None:
     parts = ltx2_components(version)
     small = parts["transformer"]

@@ -36,6 +36,7 @@ from helpers.backbone_runs import (
 from helpers.community_files import original_weights, quantize_fp8, save_gguf, save_lora
 from helpers.program import ON_GPU, assert_one_line
 from helpers.tiny_ltx2 import save_ltx2
+from helpers.variations import extended
 
 GENERATE = ("generate", "a car", "--model", "wan", *FLAGS)
 
@@ -156,7 +157,8 @@ def test_each_segment_depends_on_its_own_text(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "offload"), [("wan", "group"), ("wan", "sequential"), ("ltx2", "group")]
+    ("model", "offload"),
+    [("wan", "group"), extended("wan", "sequential"), extended("ltx2", "group")],
 )
 def test_offloading_leaves_the_output_unchanged(root: Path, model: str, offload: str) -> None:
     """On a simulated GPU, with a timeline, a LoRA, fp8 weights and two batches."""

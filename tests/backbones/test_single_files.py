@@ -43,6 +43,7 @@ from helpers.hub import FolderHub, hub_at
 from helpers.program import assert_one_line
 from helpers.tiny_ltx2 import save_ltx2
 from helpers.tiny_video_models import ltx_components
+from helpers.variations import extended
 
 PREFIX = "model.diffusion_model."
 
@@ -77,7 +78,7 @@ def load(file: Path, transformer: Any, dtype: torch.dtype = torch.float32) -> An
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("dtype", ["float32", extended("bfloat16")])
 def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> None:
     files = {"transformer": root / "high.gguf", "transformer_2": root / "low.gguf"}
     precision, lora = getattr(torch, dtype), root / "lora.safetensors"

@@ -30,6 +30,7 @@ from helpers.quick_models import cached_loading, quick_models  # noqa: F401
 from helpers.systems import link_or_copy
 from helpers.tiny_adapter import adapter_training
 from helpers.tiny_clip import write_tiny_clip
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 COMMON = "--model model --steps 2 --prompts three.csv"
@@ -102,6 +103,7 @@ def test_columns_are_tested_against_the_first_if_there_are_enough_prompts(work):
     assert set(pairs) == {("1", "2"), ("3", "2")}
 
 
+@pytest.mark.extended
 def test_only_the_current_prompts_and_settings_are_scored(work):
     run(work, f"compare {COMMON} --vary guidance_scale=1,2 --out out")
     (work / "three.csv").write_text("prompt\na car falls\na hat falls\n")
@@ -140,7 +142,9 @@ def test_one_model_is_chosen_for_all_columns(tmp_path):
     assert [video.record["model"] for video in list_videos(tmp_path / "out")] == ["sprites"] * 2
 
 
-@pytest.mark.parametrize("lora", [{"rank": 2}, pytest.param(None, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "lora", [extended({"rank": 2}), pytest.param(None, marks=pytest.mark.slow)]
+)
 def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
     keys = {"num_steps": 3, "save_ckp_interval": 1, "lr": 0.3 if lora else 0.01}
     config = adapter_training(work / "model", work, lora=lora, num_frames=3, **keys)
@@ -245,7 +249,7 @@ def test_paths_can_contain_commas_and_equal_signs(work, tiny_folder):
     assert list_columns(work / "out") == ["model=model", "model=lr=1,b"]
 
 
-@pytest.mark.parametrize(("values", "length"), [("fps=4,8", 8), ("resolution=32,32x48", 4)])
+@pytest.mark.parametrize(("values", "length"), [extended("fps=4,8", 8), ("resolution=32,32x48", 4)])
 def test_other_sizes_and_durations_play_but_are_not_tested(work, values, length):
     done = run(work, f"compare {COMMON} --vary {values} --out out")
     assert len(read_video(work / "out/side-by-side.mp4")[0]) == length
@@ -265,6 +269,7 @@ def test_other_lengths_play_side_by_side(work):
     assert "Video lengths differ" in (work / "out/report.html").read_text("utf-8")
 
 
+@pytest.mark.extended
 def test_columns_keep_the_same_seeds_after_rows_move(work):
     def list_seeds(values):
         done = run(work, f"compare {COMMON} --vary guidance={values} --out out")

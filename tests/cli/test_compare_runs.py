@@ -19,6 +19,7 @@ from helpers.program import assert_one_line
 from helpers.quick_models import cached_loading, quick_models  # noqa: F401
 from helpers.systems import link_or_copy
 from helpers.tiny_adapter import adapter_training
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 RUNS = {
@@ -231,7 +232,7 @@ def test_untyped_labels_are_short_and_never_shared():
 
 
 @pytest.mark.usefixtures("work")
-@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("is_edited", [extended(False), True])
 def test_extended_full_run_reuses_its_former_final_column(is_edited):
     if is_edited:  # the export is now another model than its checkpoint
         edit_json("full/final/vae/config.json", lambda config: config.update(scaling_factor=0.5))

@@ -233,7 +233,7 @@ def test_training_shows_previews_saves_and_unlogged_steps(flat_folder, tmp_path)
         text = text.partition(label)[2]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_first_conversion_is_labeled(tmp_path):
     (tmp_path / "weights").mkdir()
     write_published(tmp_path / "weights", *DEMO, *BASE[1:])

@@ -16,6 +16,7 @@ from safetensors.torch import load_file, save_file
 from demo_t2v import DemoPipeline
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT
 from helpers.stored_data import read_json, read_manifest, run, succeed, unpack, write_json
+from helpers.variations import extended
 
 HASHES = {"tiny-0.6": "e07b161f193fccf6", "tiny-0.7": "b940798ddef15224"}
 """The fingerprints in the manifests of 0.6 and 0.7."""
@@ -75,7 +76,7 @@ def test_former_weights_keep_their_fingerprint(folder: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["", "--model tiny"])
+@pytest.mark.parametrize("options", ["", extended("--model tiny")])
 def test_a_lora_selects_its_weights(folder: Path, options: str) -> None:
     for age, base in BASES:
         succeed(folder, f"{GENERATE} {options} --lora {age}/unet --out outputs-{age}")

@@ -28,7 +28,7 @@ from helpers.stored_data import (
     write_lora_config,
 )
 from helpers.systems import needs_deepspeed
-from helpers.variations import slow
+from helpers.variations import extended, slow
 
 LORA = "pytorch_lora_weights.safetensors"
 EARLY_LOSSES = {
@@ -129,29 +129,29 @@ def test_runs_without_a_config_record_resume(release, name, options, losses, tmp
         ),
         # The same validation clips stay held out, with and without a cache.
         slow("0.11", "split-cached", "--config split-cached.yaml"),
-        slow("0.11", "split-table", "--config split-table.yaml"),
-        slow("0.11", "shards-cached", "--config shards-cached.yaml"),
+        extended("0.11", "split-table", "--config split-table.yaml"),
+        extended("0.11", "shards-cached", "--config shards-cached.yaml"),
         # Steps 3 to 6 finish the first epoch, and steps 7 and 8 are in the second.
         slow("0.11", "shards", "--config shards.yaml"),
         # A validation video that is listed twice stays out of training.
         slow("0.12", "holdout", "--config holdout.yaml"),
-        slow("0.12", "holdout-cached", "--config holdout-cached.yaml"),
+        extended("0.12", "holdout-cached", "--config holdout-cached.yaml"),
         # Each of these records has `p_zero_content: null`.
-        slow("0.11", "split-cached", "--config runs/split-cached/effective_config.yaml"),
-        slow("0.12", "holdout", "--config runs/holdout/effective_config.yaml"),
-        ("0.28", "unfinished", "--config runs/unfinished/effective_config.yaml"),
+        extended("0.11", "split-cached", "--config runs/split-cached/effective_config.yaml"),
+        extended("0.12", "holdout", "--config runs/holdout/effective_config.yaml"),
+        extended("0.28", "unfinished", "--config runs/unfinished/effective_config.yaml"),
         # The run remembers the overrides of its second command.
         ("0.28", "unfinished", "--config unfinished.yaml"),
         ("0.28", "clips-unfinished", "--clips clips --name clips-unfinished"),
-        ("0.28", "unfinished", f"--config unfinished.yaml num_steps=8 {LATER_OVERRIDES}"),
-        (
+        extended("0.28", "unfinished", f"--config unfinished.yaml num_steps=8 {LATER_OVERRIDES}"),
+        extended(
             "0.28",
             "clips-unfinished",
             f"--clips clips --name clips-unfinished --model model num_steps=8 {LATER_OVERRIDES}",
         ),
         # These overrides come from `settings.json`.
         ("0.29", "unfinished", "--config unfinished.yaml"),
-        slow("0.29", "clips-unfinished", "--clips clips --name clips-unfinished"),
+        extended("0.29", "clips-unfinished", "--clips clips --name clips-unfinished"),
         slow("0.29", "scratch/demo", "--clips clips --from-scratch --name scratch"),
         ("0.30", "unfinished", "--config unfinished.yaml"),
         ("0.31", "unfinished", "--config unfinished.yaml"),
@@ -229,11 +229,11 @@ def test_change_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None
     ("release", "name", "options"),
     [
         slow("0.9", "finished", "--config finished.yaml"),
-        ("0.28", "finished", f"--config finished.yaml num_steps=4 {LATER_OVERRIDES}"),
-        slow("0.28", "finished", "--config runs/finished/effective_config.yaml"),
+        extended("0.28", "finished", f"--config finished.yaml num_steps=4 {LATER_OVERRIDES}"),
+        extended("0.28", "finished", "--config runs/finished/effective_config.yaml"),
         ("0.28", "finished", "--config finished.yaml"),
         ("0.28", "clips-finished", "--clips clips --name clips-finished"),
-        slow(
+        extended(
             "0.28",
             "clips-finished",
             f"--clips clips --name clips-finished --model model num_steps=4 {LATER_OVERRIDES}",
@@ -304,7 +304,7 @@ def test_finished_run_notices_an_edited_caption_and_previews_it(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "losses"), [("0.3", (1.47309, 1.30832)), ("0.4", (1.59848, 1.30832))]
+    ("release", "losses"), [extended("0.3", (1.47309, 1.30832)), ("0.4", (1.59848, 1.30832))]
 )
 def test_finished_clips_run_is_kept_and_extended(release, losses, tmp_path) -> None:
     stored = unpack(release, tmp_path)
@@ -356,7 +356,7 @@ def test_from_scratch_runs_repeat_no_finished_stage(tmp_path: Path) -> None:
     assert (runs / "halfway/final/model_index.json").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_from_scratch_run_with_chinese_captions_resumes(tmp_path: Path) -> None:
     stored = unpack("0.7", tmp_path, "chinese", "small.txt", "runs/scratch")
     folder = stored / "runs/scratch"

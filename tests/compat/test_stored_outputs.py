@@ -29,7 +29,7 @@ from helpers.stored_data import (
     write_gray_video,
 )
 from helpers.systems import needs_posix
-from helpers.variations import slow
+from helpers.variations import extended_except, slow
 
 FIRST, LAST, ALL = slice(1), slice(-1, None), slice(None)
 LOST_VIDEOS = {
@@ -100,7 +100,7 @@ def test_videos_of_the_former_default_model_stay_finished(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", LOST_VIDEOS)
+@pytest.mark.parametrize("release", extended_except(LOST_VIDEOS, "0.1", "0.9", "0.32"))
 def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
     selection, exceptions = LOST_VIDEOS[release]

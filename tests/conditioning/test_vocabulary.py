@@ -15,6 +15,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import build_vocabulary
 from helpers import in_process
+from helpers.variations import extended
 
 SMALL = Vocabulary.from_captions(["a car falls", "a frog falls", "a frog rises"])
 assert SMALL is not None
@@ -105,8 +106,8 @@ def test_motion_prompts_are_checked(
     ("command", "options", "warns"),
     [
         ("generate", "--model tiny --lora lora", False),
-        ("generate", "--model lora", False),
-        ("explain", "--model lora", False),
+        extended("generate", "--model lora", False),
+        extended("explain", "--model lora", False),
         ("generate", "--model tiny --lora lora --lora-strength 0", True),
     ],
 )

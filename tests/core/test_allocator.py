@@ -116,6 +116,7 @@ def test_cli_reuses_freed_memory_and_stays_flat_over_100_videos(flat_folder, tmp
     assert after_trim < 100
 
 
+@pytest.mark.extended
 @needs_glibc
 def test_a_host_program_keeps_its_allocator(flat_folder, tmp_path):
     _, kept, _ = generate(tmp_path, "app", flat_folder, 1)
@@ -124,7 +125,8 @@ def test_a_host_program_keeps_its_allocator(flat_folder, tmp_path):
 
 @needs_glibc
 @pytest.mark.parametrize(
-    "entry", ["interactive", pytest.param("web", marks=needs_package("gradio"))]
+    "entry",
+    ["interactive", pytest.param("web", marks=[needs_package("gradio"), pytest.mark.extended])],
 )
 def test_idle_process_returns_the_gib_that_a_video_needed(flat_folder, tmp_path, entry):
     command = [sys.executable, "-c", IDLE_PROGRAM, entry, flat_folder]

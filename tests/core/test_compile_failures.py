@@ -69,7 +69,7 @@ def test_only_an_unusable_cache_is_replaced(
     assert f"Cannot write to {blocked}" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_unusable_cache_does_not_stop_generation(tiny_folder: Path, tmp_path: Path) -> None:
     """Needs a new interpreter, because torch creates the cache on import."""
     (tmp_path / "file").touch()

@@ -168,7 +168,7 @@ def test_kernel_distance_is_unbiased_and_separates_distributions():
         kid(videos(1), videos(2)[:3])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_kernel_distance_intervals_have_95_percent_coverage(monkeypatch):
     """Also checks that intervals narrow as the number of videos grows."""
     monkeypatch.setattr(distances, "SUBSETS", 20)  # speeds up the test

@@ -13,6 +13,7 @@ from demo_t2v.evaluation.folder_scores import FolderScorer, LabeledFolder, score
 from demo_t2v.evaluation.results import read_results, save_results
 from helpers.in_process import run
 from helpers.recorded_videos import record, write_folder
+from helpers.variations import extended
 
 FLOW = "flow score (Lucas-Kanade)"
 RECORDS = [record(f"prompt {number}") for number in range(9)]
@@ -82,7 +83,7 @@ def test_each_folder_is_tested_only_against_the_first():
 
 @pytest.mark.parametrize(
     ("records", "options"),
-    [(RECORDS, {"size": 48}), ([record("other"), record("prompts")], {})],
+    [extended(RECORDS, {"size": 48}), ([record("other"), record("prompts")], {})],
 )
 def test_incomparable_folders_get_scores_but_no_test(records, options):
     write_folder(Path("other"), *records, **options)

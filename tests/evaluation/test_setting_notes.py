@@ -481,7 +481,7 @@ def test_frame_folder_gets_the_default_rate_unless_its_record_has_one(recorded, 
     assert read_results(tmp_path / "r.json").videos[0]["fps"] == fps
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_benchmark_compares_the_negative_prompts_that_the_videos_used(tmp_path):
     pipeline = make_tiny_pipeline()
     for name, text in (("base", ""), ("demo", "static")):

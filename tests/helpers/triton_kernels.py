@@ -2,6 +2,7 @@
 
 python -m helpers.triton_kernels forward             # with TRITON_INTERPRET=1
 python -m helpers.triton_kernels backward            # likewise
+python -m helpers.triton_kernels self-test           # likewise; the quickest check of the gradients
 python -m helpers.triton_kernels compile 90 float16  # for this compute capability, without a GPU
 """
 
@@ -230,5 +231,8 @@ if __name__ == "__main__":
     if sys.argv[1] == "compile":
         capability, *names = sys.argv[2:]
         print(json.dumps(compile_for(int(capability), [getattr(torch, name) for name in names])))
+    elif sys.argv[1] == "self-test":
+        tested = run_self_test(CountingKernels("cpu", torch.float16, has_gradients=True))
+        print(json.dumps({"failure": tested.failure, "counts": +tested.counts}))
     else:
         print(json.dumps(interpret(has_gradients=sys.argv[1] == "backward")))

@@ -12,6 +12,7 @@ from demo_t2v.weights.resolve import resolve_for_config
 from helpers import loras
 from helpers.backbone_runs import RECIPE, SIZE, run, save_wan, wide_transformer
 from helpers.community_files import save_lora
+from helpers.variations import extended
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +36,11 @@ def load(family, loaded=None, **options):
 
 @pytest.mark.parametrize(
     ("family", "offload"),
-    [("demo", "none"), ("wan", "none"), pytest.param("wan", "group", marks=pytest.mark.slow)],
+    [
+        ("demo", "none"),
+        extended("wan", "none"),
+        pytest.param("wan", "group", marks=pytest.mark.slow),
+    ],
 )
 @loras.cpu_as_accelerator
 def test_reused_model_equals_a_fresh_one(root, family, offload, monkeypatch):

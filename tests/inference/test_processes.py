@@ -43,6 +43,7 @@ from helpers.program import (
 from helpers.sensitive_model import save_sensitive_model
 from helpers.stages import DENOISER, load, metrics, run
 from helpers.systems import link_or_copy, needs_deepspeed, needs_launcher, needs_package
+from helpers.variations import extended
 
 RUN = [PYTHON, "-m", "torch.distributed.run"]
 TORCHRUN = [*RUN, "--nproc-per-node", "2", "--standalone", "-m", "demo_t2v"]
@@ -168,7 +169,7 @@ def deepspeed_launcher(command: str) -> list[object]:
     "launcher",
     [
         "deepspeed",
-        "torchrun",
+        extended("torchrun"),
         pytest.param("accelerate", marks=pytest.mark.extended),
         pytest.param("fsdp", marks=pytest.mark.extended),
     ],
@@ -236,7 +237,7 @@ def find_unrecorded(folder: Path) -> set[str]:
 
 
 @needs_launcher
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_proc
 def test_run_resumes_after_workers_are_killed(workdir: Path, reference: dict[str, str]) -> None:
     rng, out = random.Random(10), "killed"
@@ -370,7 +371,7 @@ def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], sta
     assert max(np.abs(made[name] - pictures[name]).max() for name in made) <= 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "options"),
     [
@@ -379,7 +380,7 @@ def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], sta
             COMMAND,
             ("--engine", "ray", "workers=2"),
             id="ray",
-            marks=[needs_package("ray"), pytest.mark.extended],
+            marks=needs_package("ray"),
         ),
     ],
 )

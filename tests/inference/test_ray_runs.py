@@ -185,6 +185,7 @@ def test_development_mode_shows_the_actors_traceback(workdir):
     assert "in plan_and_load" in done.stderr.partition("In a Ray actor:")[2]
 
 
+@pytest.mark.extended
 def test_fatal_error_keeps_the_finished_videos_of_its_batch(workdir):
     done = run_on_ray(workdir, "--batch-size", "3", fault="fail_second_write")
     assert done.returncode == 1
@@ -200,10 +201,11 @@ def test_failing_prompt_fails_alone(workdir):
     assert len(read_records(workdir / "ray")) == 2
 
 
+@pytest.mark.extended
 @needs_proc
 @pytest.mark.parametrize(
     ("signum", "code"),
-    [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.extended)],
+    [(signal.SIGINT, 130), (signal.SIGTERM, 143)],
 )
 def test_batch_is_recorded_at_once_and_a_signal_leaves_no_process(workdir, signum, code):
     with start_on_ray(workdir, fault="hang_in_second_batch") as process:
@@ -239,6 +241,7 @@ def test_run_resumes_after_sigterm_to_all_its_processes(workdir):
     assert sorted(workdir.glob("ray/[!.]*/")) == [workdir / "ray" / r["file"] for r in records]
 
 
+@pytest.mark.extended
 def test_deadly_batch_ends_the_run(workdir):
     write_prompts(workdir, 1)
     done = run_on_ray(workdir, "--repeat", "2", fault="die_after_first_batch")
@@ -293,7 +296,7 @@ def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
 
 
 @needs_proc
-def test_private_cluster_listens_on_loopback_without_an_api_server(workdir):
+def test_private_cluster_listens_on_loopback_without_an_api_server_until_ctrl_c(workdir):
     cache = {"HF_HOME": str(workdir / "hub"), "PYTHONUSERBASE": str(workdir / "packages")}
     with start_on_ray(workdir, fault="describe_environment", variables=cache) as process:
         wait_until(lambda: read_records(workdir / "ray"), process, workdir)
@@ -308,6 +311,9 @@ def test_private_cluster_listens_on_loopback_without_an_api_server(workdir):
             for connection in psutil.net_connections()
             if connection.pid in owners and connection.status == psutil.CONN_LISTEN
         ]
+        process.send_signal(signal.SIGINT)
+        assert process.wait(TIMEOUT) == 130, read_stderr(workdir)
+    assert_processes_end([*commands])
     print(*(command[:150] for command in commands.values()), *listening, sep="\n")
     assert any("gcs_server" in command for _, command in listening)
     for address, command in listening:

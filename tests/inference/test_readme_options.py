@@ -13,6 +13,7 @@ from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line
+from helpers.variations import extended
 
 PROMPT = "a dog runs in the park"
 README = (ROOT / "README.md").read_text("utf-8")
@@ -121,9 +122,11 @@ def test_presets_scale_the_steps(tmp_path: Path, model: str) -> None:
     ("prompt", "options", "substitute", "motion"),
     [
         (PROMPT, "--speed 3px", "a dog runs slowly in the park", None),
-        (PROMPT, "--speed slow --model toys", "a dog runs slowly in the park", None),
+        extended(PROMPT, "--speed slow --model toys", "a dog runs slowly in the park", None),
         (PROMPT, "--speed fast", None, None),  # running is already the fastest trained speed
-        ("a deer walks left slowly", "--speed 2x", "a horse walks to the left quickly", None),
+        extended(
+            "a deer walks left slowly", "--speed 2x", "a horse walks to the left quickly", None
+        ),
         (PROMPT, "--speed fast --motion 'walks | sits'", None, "0: walks quickly; 1: sits"),
     ],
 )
@@ -155,9 +158,9 @@ def test_unsupported_speeds(tmp_path: Path, prompt: str, speed: str, error: str)
         ("--speed 3px", ["4px"]),
         ("--height 64 --width 64", ["128x128"]),
         ("--frames 17", ["timeline"]),
-        ("--frames 17 --motion-prompt 'it walks'", ["timeline"]),
-        ("--frames 17 --motion '0: it walks; 16: it sits'", []),
-        ("--frames 17 --window-frames 17", []),
+        extended("--frames 17 --motion-prompt 'it walks'", ["timeline"]),
+        extended("--frames 17 --motion '0: it walks; 16: it sits'", []),
+        extended("--frames 17 --window-frames 17", []),
         ("--frames 2", ["16 frames"]),
     ],
 )
@@ -169,7 +172,7 @@ def test_only_untrained_settings_warn(tmp_path: Path, options, named, caplog) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("quiet", [False, True])
+@pytest.mark.parametrize("quiet", [False, extended(True)])
 def test_decisions_are_no_warnings_and_quiet_hides_them(tmp_path: Path, quiet, caplog, monkeypatch):
     words = ("generate", "a frog bounces", "--steps", 1, "--overwrite", *["--quiet"] * quiet)
     logger = logging.getLogger("demo_t2v")

@@ -22,6 +22,7 @@ from demo_t2v.loaders.motion_tokens import MotionToken, encode_empty_prompt
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process, program
 from helpers.systems import link_or_copy, needs_launcher, needs_package
+from helpers.variations import extended
 
 SHORT = ("--steps", "1", "--frames", "2", "--device", "cpu")
 PROMPTS = ("a dog runs", "a strawberry falls", "a deer in the snow", "a frog jumps")
@@ -116,7 +117,7 @@ def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, flat_fo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("base", ["toys", "sprites"])
+@pytest.mark.parametrize("base", ["toys", extended("sprites")])
 def test_loras_and_motion_tokens_select_their_base(workdir: Path, base: str) -> None:
     pipeline = DemoPipeline.from_pretrained(base)
     token = MotionToken(
@@ -164,7 +165,7 @@ def test_explain_routes_prompts_and_videos(workdir: Path, caplog: pytest.LogCapt
     assert f"Using toys because it generated {video}." in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_learn_motion_routes_by_content(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(workdir / "cache"))
     write_video(np.zeros((16, 32, 32, 3), np.uint8), workdir / (clip := "clip.mp4"), 8, "mp4")
@@ -191,10 +192,8 @@ def test_an_empty_prompt_is_an_error(workdir: Path) -> None:
 
 
 @needs_launcher
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "backend", ["torchrun", pytest.param("ray", marks=[needs_package("ray"), pytest.mark.extended])]
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("backend", ["torchrun", pytest.param("ray", marks=needs_package("ray"))])
 @pytest.mark.usefixtures("ray_home")
 def test_distributed_backends_use_one_model(workdir: Path, backend: str) -> None:
     words = ("generate", "--prompts", "mixed.txt", *SHORT, "--batch-size", "1", "--json")

@@ -9,6 +9,7 @@ import torch
 
 from demo_t2v.models import fused_kernels
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
+from helpers.variations import extended
 
 TRITON = ROOT / ".venv/triton"
 SHARED_MEMORY_KIB = {80: 163, 86: 99, 89: 99, 90: 227}
@@ -38,7 +39,7 @@ def run_with_triton(tmp_path, *arguments, **variables):
 
 @pytest.mark.slow
 @needs_triton
-@pytest.mark.parametrize("direction", ["forward", "backward"])
+@pytest.mark.parametrize("direction", ["forward", extended("backward")])
 def test_kernels_match_float64_in_the_interpreter(tmp_path, direction):
     found = run_with_triton(tmp_path, direction, TRITON_INTERPRET="1")
     assert all(error < 0.5 for error in found["cases"].values()), found["cases"]
@@ -46,6 +47,14 @@ def test_kernels_match_float64_in_the_interpreter(tmp_path, direction):
     assert found["unet"]["kernels"] < 1.2 * found["unet"]["pytorch"]
     assert len(found["counts"]) == (5 if direction == "forward" else 6)
     assert not found["unsupported"]
+
+
+@pytest.mark.slow
+@needs_triton
+def test_gradients_pass_the_self_test_in_the_interpreter(tmp_path):
+    found = run_with_triton(tmp_path, "self-test", TRITON_INTERPRET="1")
+    assert found["failure"] is None
+    assert len(found["counts"]) == 6
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import changed, differ, in_one_step, latents_of
 from helpers.tiny_networks import TINY, tiny_unet
+from helpers.variations import extended
 
 GUIDANCE = "time_embedding.cond_proj"
 
@@ -154,7 +155,9 @@ def test_mcm_repository_loads_from_the_hub(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["peft subfolder", "standalone", "kohya", "diffusers"])
+@pytest.mark.parametrize(
+    "form", ["peft subfolder", extended("standalone"), "kohya", extended("diffusers")]
+)
 def test_mcm_weights_load_in_other_formats(
     pipeline: DemoPipeline, mcm: tuple[Path, dict[str, Tensor]], tmp_path: Path, form: str
 ) -> None:

@@ -17,6 +17,7 @@ from demo_t2v.weights.convert.key_maps import convert_unet_from_official, conver
 from helpers.golden import manifest, recorded, relative_error
 from helpers.golden_runs import official_state, run_full_unet, run_small_unet
 from helpers.tiny_networks import FLAT, tiny_unet, without_motion
+from helpers.variations import extended
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +31,7 @@ def unet() -> DemoUNet:
     return tiny_unet()
 
 
-@pytest.mark.parametrize("size", ["small", pytest.param("full", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", ["small", extended("full")])
 def test_unet_matches_golden_values(size: str) -> None:
     golden = recorded(f"unet_{size}.safetensors")
     outputs = run_small_unet() if size == "small" else run_full_unet()

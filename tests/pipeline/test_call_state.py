@@ -15,6 +15,7 @@ from helpers.backbone_runs import offload_groups_on_cpu
 from helpers.loras import denoise, make_adapted, make_pipeline
 from helpers.pipelines import changed
 from helpers.program import TIMEOUT
+from helpers.variations import extended
 
 PADDED = {"num_frames": 3, "window_frames": 2, "window_stride": 2, "num_inference_steps": 2}
 """Two windows that do not overlap, so a fourth frame is denoised and dropped."""
@@ -54,9 +55,9 @@ def share(pipeline, name):
     "derive",
     [
         lambda pipeline: pipeline,
-        DemoPipeline.from_pipe,
+        extended(DemoPipeline.from_pipe),
         lambda pipeline: share(pipeline, "unet"),
-        lambda pipeline: share(pipeline, "scheduler"),
+        extended(lambda pipeline: share(pipeline, "scheduler")),
         lambda pipeline: share(pipeline, "motion_encoder"),
     ],
     ids=["same", "from_pipe", "unet", "scheduler", "motion_encoder"],

@@ -32,6 +32,7 @@ from demo_t2v.synthetic.sprites.renderer import (
 from demo_t2v.training.data.features import make_flow_estimator
 from demo_t2v.training.metrics import read_records
 from helpers.program import PYTHON, ROOT
+from helpers.variations import extended
 
 FOLDER = ROOT / "benchmarks"
 
@@ -186,8 +187,8 @@ def test_cached_raft_gives_the_same_gradient_with_fewer_passes(tmp_path, monkeyp
     ("file", "has_torchvision", "error"),
     [
         (None, True, "needs --raft-weights FILE"),
-        ("missing.pth", True, "missing.pth"),
-        ("text.pth", True, "text.pth"),
+        extended("missing.pth", True, "missing.pth"),
+        extended("text.pth", True, "text.pth"),
         ("b.pth", True, "other RAFT weights than b.pth"),
         ("a.pth", False, "requires torchvision"),
         ("copy.pth", True, None),
@@ -226,7 +227,7 @@ def test_pan_judge_measures_signed_displacement(monkeypatch: pytest.MonkeyPatch)
     assert module.measure_displacement(moving).tolist() == [0, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.usefixtures("raft_files")
 def test_footage_ablation_resumes_and_its_models_can_be_scored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -307,13 +308,13 @@ def test_footage_ablation_refuses_a_folder_with_other_settings(tmp_path, monkeyp
     [
         ("", "--variants branch", 'Unknown variant "branch"'),
         ("", "--first-seed -1", "at least 0"),
-        ("", "--base-steps 0", "at least 1"),
+        extended("", "--base-steps 0", "at least 1"),
         ("--first-seed 20", "", "Pass --first-seed 20 to resume"),
-        ("--base-steps 500", "--base-steps 400", "Pass --base-steps 500 to resume"),
+        extended("--base-steps 500", "--base-steps 400", "Pass --base-steps 500 to resume"),
         ("", "--first-seed 20", "Pass --first-seed 10 to resume"),
-        ("", "--base-steps 500", "Pass --base-steps 158 to resume"),
+        extended("", "--base-steps 500", "Pass --base-steps 158 to resume"),
         ("", "--first-seed 10 --base-steps 158", None),
-        ("", "", None),
+        extended("", "", None),
     ],
 )
 def test_footage_options_are_checked_before_training(first, second, error, start_ablation, capsys):

@@ -109,6 +109,8 @@ DemoPipeline.__call__ = partialmethod(DemoPipeline.__call__, **small)
 """
 """Code that makes the pipeline calls of a Python program fast."""
 RUN = ("sh", "python")
+LONG_PAGES = ("deployment", "official")
+"""CI runs such commands in `test_ray_runs.py` and `test_official_readme.py` instead."""
 PROGRAM: Any = typer.main.get_command(app)
 
 
@@ -339,7 +341,7 @@ def run(kind: str, text: str, folder: Path) -> None:
 @pytest.mark.parametrize(
     "file",
     [
-        pytest.param(file, id=file.stem)
+        pytest.param(file, id=file.stem, marks=[pytest.mark.extended] * (file.stem in LONG_PAGES))
         for file in DOCS
         if blocks(file, *RUN) and file != TRAINING_DETAILS
     ],
@@ -389,7 +391,7 @@ def test_python_example_of_the_readme_runs(tmp_path: Path) -> None:
 
 
 @needs_bash
-@pytest.mark.slow
+@pytest.mark.extended
 def test_trial_run_of_the_contributor_guide_works(tmp_path: Path) -> None:
     (kind, text), *_ = blocks(ROOT / "CONTRIBUTING.md", "sh")
     run(kind, shorten(text[text.index("cat > ") :]), tmp_path)

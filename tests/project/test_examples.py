@@ -50,7 +50,7 @@ def test_generate(tmp_path: Path) -> None:
     assert torch.equal(latents, pipe(generate.CONTENT, **options).frames)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_backward_clips_face_right_and_travel_left(tmp_path, monkeypatch):
     monkeypatch.setattr(make_backward_clips, "CAPTIONS", make_backward_clips.CAPTIONS[:1])
     make_backward_clips.main(tmp_path)
@@ -93,7 +93,7 @@ def test_train_holds_out_one_direction_per_object():
     assert Counter(name for name, _ in train.PAIRS) == dict.fromkeys(train.OBJECTS, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_train_runs_on_a_gpu(tmp_path):
     source = (ROOT / "examples/train.py").read_text(encoding="utf-8")
     (tmp_path / "example.py").write_text(source.replace('"cpu"', '"pretended"'), encoding="utf-8")

@@ -100,7 +100,7 @@ def test_interrupted_comparison_resumes(weights, tmp_path, monkeypatch, capsys):
     assert raft["diffusion"] == pytest.approx(off["diffusion"])  # same weights, clips and noise
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_pretrained_encoders_do_not_depend_on_the_process(tmp_path, monkeypatch):
     monkeypatch.setattr(compare_encoders, "THREADS", 1)
     weights = []

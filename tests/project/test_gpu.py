@@ -23,6 +23,7 @@ from helpers.program import ENVIRONMENT, ON_GPU, PYTHON, ROOT, TIMEOUT, build_py
 from helpers.stages import AUTOENCODER, CLIP, DENOISER, SHARED
 from helpers.systems import link_or_copy, needs_sparse_files
 from helpers.tiny_video_models import ltx_components, wan_components
+from helpers.variations import extended
 
 
 def frames(folder: Path) -> NDArray[np.float64]:
@@ -78,7 +79,7 @@ fake_gpu.main()
         "--steps 2 --frames 6 --motion 0:rises --motion 4:falls --motion-crossfade 2 --cache deep",
         "--steps 16 --content-guidance 2 --motion-guidance 5 --bypass-guidance 1 --cache forecast",
         "--steps 2 --scheduler euler_a --offload model",
-        pytest.param("--steps 2 --scheduler dpm++ --offload sequential", marks=pytest.mark.slow),
+        extended("--steps 2 --scheduler dpm++ --offload sequential"),
     ],
 )
 def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str) -> None:
@@ -101,10 +102,8 @@ def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str)
     assert np.abs(frames(place / "gpu") - frames(place / "cpu")).max() <= 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "offload", [pytest.param("model", marks=pytest.mark.extended), "sequential"]
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("offload", ["model", "sequential"])
 def test_compare_exchanges_loras_in_an_offloaded_model(tmp_path: Path, offload: str) -> None:
     loras.make_pipeline().save_pretrained(tmp_path / "model")
     for seed, name in enumerate("ab"):
@@ -229,14 +228,14 @@ def counted(case: str) -> list[dict[str, int]]:
 
 
 @needs_sparse_files
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "model",
     [
         "DEMO",
         "Wan 2.1 1.3B",
-        pytest.param("Wan 2.1 14B", marks=pytest.mark.extended),
-        pytest.param("LTX-Video", marks=pytest.mark.extended),
+        "Wan 2.1 14B",
+        "LTX-Video",
     ],
 )
 def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -> None:

@@ -192,7 +192,7 @@ def test_missing_weights_give_a_one_line_error(
     assert "`demo-t2v download base demo --to models`" in message
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_launcher_announces_only_the_conversion(
     clone: Path, hub: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -29,6 +29,7 @@ from helpers.program import ROOT
 from helpers.published_layout import BASE, NEGATIVE_PROMPT
 from helpers.released_checkout import write_models
 from helpers.shallow_layout import use_shallow_unet
+from helpers.variations import extended_except
 from launch import split
 
 PAGE = (ROOT / "docs/reproduce.md").read_text(encoding="utf-8").replace("\\\n", " ")
@@ -151,7 +152,7 @@ def test_every_setup_trains_equally_long_at_the_batch_size_of_the_paper(
     assert config.negative_prompt == NEGATIVE_PROMPT
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_all_models_on_the_page_generate_with_the_same_settings(clone: Path) -> None:
     lines = re.findall(
         r"^demo-t2v (?:generate|evaluate (?!sensitivity)).*--model .*", PAGE, re.MULTILINE
@@ -186,7 +187,7 @@ def test_all_models_on_the_page_generate_with_the_same_settings(clone: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", LOSSES)
+@pytest.mark.parametrize("name", extended_except(LOSSES, "demo", "fine-tuned"))
 def test_run_minimizes_the_losses_of_its_row(clone: Path, name: str) -> None:
     (record,) = read_records(train(clone, name) / "metrics.jsonl")
     assert record.keys() & ALL_LOSSES.keys() == LOSSES[name].keys()
@@ -196,7 +197,9 @@ def test_run_minimizes_the_losses_of_its_row(clone: Path, name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in LOSSES if name != "fine-tuned"])
+@pytest.mark.parametrize(
+    "name", extended_except([name for name in LOSSES if name != "fine-tuned"], "demo")
+)
 def test_run_trains_the_whole_motion_branch_at_one_rate(clone: Path, name: str) -> None:
     """Adam's first step moves a weight by at most the learning rate, which starts at 1e-5."""
     final = train(clone, name) / "final"
@@ -224,7 +227,7 @@ def test_fine_tuned_base_has_no_motion_branch(clone) -> None:
     assert not (final / "motion_encoder").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_report_notes_the_negative_prompt_only_if_it_is_overridden(clone: Path) -> None:
     train(clone, "fine-tuned")
     Path("prompts.txt").write_text("a dog runs\n", encoding="utf-8")
@@ -250,7 +253,7 @@ def test_report_notes_the_negative_prompt_only_if_it_is_overridden(clone: Path) 
     assert ": negative prompt empty. For models/demo" in unfair
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_pilot_study_measures_each_motion_encoder(clone: Path) -> None:
     for name in ("text-motion-only", "regularization-only", "no-video-motion"):
         train(clone, name)
@@ -266,7 +269,7 @@ def test_pilot_study_measures_each_motion_encoder(clone: Path) -> None:
         assert Path(line.split()[-1]).is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_advice_for_a_missing_image_encoder_works(clone: Path) -> None:
     """A finished model lacks the image encoder, as does a model converted from diffusers."""
     run = train(clone, "demo")

@@ -303,7 +303,7 @@ def test_invalid_value_in_args_stops_before_the_official_side(official, monkeypa
     assert not official.calls
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_our_side_converts_again_and_stays_on_the_cpu(official, monkeypatch, capfd):
     shutil.rmtree("models")
     use_shallow_unet(monkeypatch)

@@ -223,7 +223,7 @@ def test_gpu_wheels_are_downloaded_for_the_target_python(tmp_path: Path, version
     assert (f"--python-version {version}" in done.stdout) == bool(version)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_bash
 def test_venv_writes_bytecode_in_a_container(tmp_path: Path) -> None:
     """Python's Docker images disable bytecode, and `make` installs packages without compiling."""

@@ -91,6 +91,7 @@ def follow_walkthrough(section: str) -> None:
             check_output(text, printed)
 
 
+@pytest.mark.extended
 def test_generate_with_the_official_model(monkeypatch):
     small = {"num_inference_steps": 1, "num_frames": 2, "height": 64, "width": 64}
     monkeypatch.setattr(DemoPipeline, "__call__", partialmethod(DemoPipeline.__call__, **small))
@@ -112,6 +113,7 @@ def test_fine_tune_the_official_model():
     assert (first != second).any()
 
 
+@pytest.mark.extended
 def test_full_fine_tuning_starts_from_the_official_motion_weights():
     section = read_section("official.md", "A smaller training config").replace("\\\n", " ")
     (command,) = re.findall(r"^demo-t2v train .* base=models/demo .*", section, re.MULTILINE)

@@ -218,7 +218,7 @@ def test_distilled_model_keeps_the_vocabulary() -> None:
     assert_same_weights(resolve("full/checkpoints/00000001").folder, Path("full/final"))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_distillation_starts_from_a_pretrained_lora() -> None:
     shared = (*DISTILL, "lora={target: network, rank: 2}", "num_steps=1")
     train_ok(*shared, "log_dir=first")

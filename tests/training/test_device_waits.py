@@ -9,6 +9,7 @@ import yaml
 from helpers.datasets import configure
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
 from helpers.reference_packages import needs_references
+from helpers.variations import extended
 
 pytestmark = pytest.mark.slow
 
@@ -40,14 +41,15 @@ def count_waits(world, folder, runs, *python_path):
     return {name: threads["training"] for name, threads in waits.items()}
 
 
-def test_recipe_lora_and_distillation_wait_once_per_step(world, flat_folder, tmp_path):
+@pytest.mark.parametrize("name", ["recipe", extended("lora"), extended("distillation")])
+def test_run_waits_once_per_step(world, flat_folder, tmp_path, name):
     lora = dict.fromkeys(("base", "autoencoder", "clip"), str(flat_folder))
     lora |= {"model": {}, "lora": {"target": "all"}, "mixed_precision": "fp16"}
     lora |= {"text_motion_weight": 0, "regularization_weight": 0}
     distillation = lora | {"lora": None, "mixed_precision": "no", "guidance_scale": 1}
     distillation |= {"num_inference_steps": 1, "distillation": {"solver_steps": 1, "p_real": 1}}
     runs = {"recipe": RECIPE, "lora": lora, "distillation": distillation}
-    assert count_waits(world, tmp_path, runs) == dict.fromkeys(runs, ONE_WAIT)
+    assert count_waits(world, tmp_path, {name: runs[name]}) == {name: ONE_WAIT}
 
 
 @needs_references

@@ -280,7 +280,7 @@ def test_losses_that_distillation_lacks_are_named(stages: Path, monkeypatch) -> 
         prepared_task(WithNewLosses(**dict(config), color_weight=0.1))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sprites_fast_runs_four_unguided_steps_without_other_warnings(
     tmp_path: Path,
 ) -> None:

@@ -15,6 +15,7 @@ from demo_t2v.training.run import train_stage
 from demo_t2v.weights.resolve import resolve
 from helpers.published_layout import BASE, write_published
 from helpers.shallow_layout import use_shallow_unet
+from helpers.variations import extended
 
 MODEL = "models/modelscopet2v"
 KEYS = f"""task=denoiser base={MODEL} log_dir=run train_dataset.type=sprites num_steps=1 lr=1e-5
@@ -42,7 +43,7 @@ def test_teacher_gets_a_motion_branch_only_on_request() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_branch", [False, True])
+@pytest.mark.parametrize("has_branch", [False, extended(True)])
 def test_checkpoint_keeps_its_teacher(has_branch: bool, caplog: pytest.LogCaptureFixture) -> None:
     list(train_stage(configure(f"model.motion={has_branch}")))
     warn_once.cache_clear()

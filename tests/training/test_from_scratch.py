@@ -210,6 +210,7 @@ def test_invalid_options_are_rejected(
     assert not list(tmp_path.glob("runs/*/*"))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("small_scratch_model")
 def test_run_with_a_photo_prints_json_and_is_not_repeated(clips, tmp_path, capfd) -> None:
     folder = shutil.copytree(clips, tmp_path / "mine")
@@ -444,6 +445,7 @@ def test_base_model_accepts_its_own_dataset(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("small_scratch_model", "quick_models")
 def test_motion_keys_warn_only_if_no_later_stage_gets_them(clips, flat_folder, tmp_path, caplog):
     words = [f"autoencoder={flat_folder}", f"clip={flat_folder}", "preview_prompts=[]", *SHORT]

@@ -11,13 +11,14 @@ from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.remuxed_videos import write_packed
 from helpers.stored_data import read_times
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_scratch_model")
-@pytest.mark.parametrize("change", ["reader", "pairing", "caption"])
+@pytest.mark.parametrize("change", [extended("reader"), "pairing", extended("caption")])
 def test_unfinished_run_decodes_its_clips_again_and_resumes(tmp_path: Path, change: str) -> None:
     write_numbered(tmp_path / "correct.mp4", 8)
     write_packed(tmp_path / "packed.avi")

@@ -12,6 +12,7 @@ from helpers.forked_jobs import start_job
 from helpers.program import free_port
 from helpers.stages import AUTOENCODER, load
 from helpers.systems import needs_fork, needs_launcher
+from helpers.variations import extended
 
 pytestmark = [needs_launcher, needs_fork]
 slow = pytest.mark.slow
@@ -59,7 +60,9 @@ def test_node_that_is_killed_in_the_preflight_stops_the_other(start):
 
 
 @slow
-@pytest.mark.parametrize(("rank", "word"), [(0, "deepspeed_config=typo"), (1, "--config=typo")])
+@pytest.mark.parametrize(
+    ("rank", "word"), [(0, "deepspeed_config=typo"), extended(1, "--config=typo")]
+)
 def test_mistyped_path_is_printed_at_once_and_stops_a_late_node(start, rank, word):
     failing = start(rank, "", word)
     failing.wait_until(lambda: FAILED in failing.read_log())
@@ -71,7 +74,7 @@ def test_mistyped_path_is_printed_at_once_and_stops_a_late_node(start, rank, wor
 
 
 @slow
-@pytest.mark.parametrize("fault", ["slow", "no gloo"])
+@pytest.mark.parametrize("fault", [extended("slow"), "no gloo"])
 def test_late_node_still_trains(start, fault, tmp_path):
     first = start(0, "impatient")
     first.wait_until(lambda: WAITING in first.read_log())
@@ -96,7 +99,7 @@ def test_nodes_with_different_restart_counts_find_each_other(start):
     assert [rank.wait() for rank in ranks] == [0, 0]
 
 
-@slow
+@pytest.mark.extended
 def test_failed_rank_under_torchrun_exits_although_no_node_joins(start):
     store = TCPStore("127.0.0.1", 0, is_master=True)
     agent = {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
@@ -106,8 +109,8 @@ def test_failed_rank_under_torchrun_exits_although_no_node_joins(start):
 
 
 @slow
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.parametrize("state", ["alone", "failed", "joined"])
+@pytest.mark.parametrize("signum", [extended(signal.SIGINT), signal.SIGTERM])
+@pytest.mark.parametrize("state", ["alone", "failed", extended("joined")])
 def test_signal_ends_a_waiting_rank(start, state, signum, tmp_path):
     waiting = start(0, "", *["--config=typo"] * (state == "failed"))
     message = FAILED if state == "failed" else WAITING
@@ -144,7 +147,7 @@ def test_data_error_is_printed_although_the_checkpoint_fails(start):
     assert f"{prefix(1)}ValueError: sample 5: cannot be read" in second.read_log()
 
 
-@slow
+@pytest.mark.extended
 def test_corrected_node_joins_again(start):
     first, failing = start(0, "", "batch_size=3", WORLD_SIZE="3"), start(1, WORLD_SIZE="3")
     failing.wait_until(lambda: FAILED in failing.read_log())

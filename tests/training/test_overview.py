@@ -17,6 +17,7 @@ from helpers import stages
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
 from helpers.run_files import list_warnings
+from helpers.variations import extended
 
 
 def write_clips(folder: Path, good: int, short: int = 0) -> dict[str, Any]:
@@ -124,7 +125,9 @@ def test_truncation_is_reported_once(
     assert caplog.text.count("limit of 24 tokens") == expected
 
 
-@pytest.mark.parametrize(("kind", "expected"), [("shards", 1), ("custom", 1), ("folder", 0)])
+@pytest.mark.parametrize(
+    ("kind", "expected"), [("shards", 1), extended("custom", 1), extended("folder", 0)]
+)
 def test_clip_task_reports_truncation_on_another_rank(
     tmp_path, caplog, monkeypatch, kind, expected
 ):

@@ -13,6 +13,7 @@ from helpers import in_process
 from helpers.run_files import on_rename, read_files
 from helpers.short_runs import UNET
 from helpers.stages import assert_same_weights
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 
@@ -83,10 +84,10 @@ def test_finished_recipe_refuses_other_settings_and_its_advice_works(out, tmp_pa
     ("has_final", "options", "choice", "steps"),
     [
         (False, "", "keep", 3),
-        (True, "", "keep", 3),
-        (False, "", "continue", 5),
-        (False, "", "rename", 2),
-        pytest.param(False, "--minutes 9", "keep", 3, marks=pytest.mark.slow),
+        extended(True, "", "keep", 3),
+        extended(False, "", "continue", 5),
+        extended(False, "", "rename", 2),
+        extended(False, "--minutes 9", "keep", 3),
     ],
 )
 def test_advice_works_for_a_stopped_stage_with_fewer_steps(
@@ -117,6 +118,7 @@ def test_advice_works_for_a_stopped_stage_with_fewer_steps(
     assert read_models(out) == models
 
 
+@pytest.mark.extended
 def test_timed_stage_keeps_its_model_if_its_last_checkpoint_is_lost(out, tmp_path):
     stage = yaml.safe_load((tmp_path / "two.yaml").read_bytes()) | {"num_steps": 2, "keep_last": 2}
     (tmp_path / "two.yaml").write_text(yaml.safe_dump(stage), "utf-8")
@@ -158,13 +160,14 @@ def test_edited_sampling_defaults_reach_the_assembled_model(out, tmp_path):
     assert read_models(out) == before
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("out")
 def test_rejected_override_is_not_remembered(tmp_path):
     train(tmp_path, "two.num_steps=2 two.optimizer=sgd", code=2)
     assert "optimizer" not in train(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_stage_of_a_time_budget_is_extended_and_stays_finished(tmp_path, flat_folder):
     write_recipe(tmp_path, flat_folder, overrides=["tensorboard=off"], minutes=0.001)
     stage = yaml.safe_load((tmp_path / "two.yaml").read_bytes()) | {"num_steps": 1000}

@@ -27,6 +27,7 @@ from helpers import in_process, stages
 from helpers.numbered_videos import write_numbered
 from helpers.orientation import write_oriented
 from helpers.remuxed_videos import write_packed
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("quick_models", "small_scratch_model")
 
@@ -100,7 +101,7 @@ def test_saving_a_model_leaves_other_configs_alone(clips: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["--name", "--recipe", "--config"])
+@pytest.mark.parametrize("how", ["--name", extended("--recipe"), "--config"])
 def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
     name = f"copy{how}"
     copy = shutil.copytree(clips / "runs/first", clips / "runs" / name)
@@ -123,7 +124,7 @@ def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
     assert (copy / "demo/final/model_index.json").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
     tmp_path: Path, flat_folder: Path, caplog: Any
 ) -> None:

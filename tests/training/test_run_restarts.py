@@ -20,6 +20,7 @@ from demo_t2v.training.settings import load_run
 from helpers import in_process
 from helpers.run_files import read_files
 from helpers.run_model import CONFIG, WEIGHTS, SumTask, read_weight
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 
@@ -280,7 +281,7 @@ def test_run_in_which_no_step_changed_the_weights_exports_no_model():
     assert read_weight(RUN.final / WEIGHTS) == 1
 
 
-@pytest.mark.parametrize("steps", [2, 4])
+@pytest.mark.parametrize("steps", [2, extended(4)])
 @pytest.mark.parametrize(("words", "name"), [("--rank 4", "--rank"), ("lora.target=all", "target")])
 def test_changed_lora_is_refused_by_name_before_encoding(monkeypatch, steps, words, name):
     train("--rank 2 resolution=16 latents=latents")
@@ -298,7 +299,7 @@ def test_last_step_has_no_time_left(monkeypatch):
     assert (first["seconds_left"] >= 900, last["seconds_left"]) == (True, 0)
 
 
-@pytest.mark.parametrize("has_checkpoints", [True, False])
+@pytest.mark.parametrize("has_checkpoints", [extended(True), False])
 def test_finished_run_does_not_repeat_its_notes_on_the_clips(flat_folder, caplog, has_checkpoints):
     words = f"--clips clips --name a --model {shlex.quote(str(flat_folder))} --steps 1 {SMALL}"
     train(words)

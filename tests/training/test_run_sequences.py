@@ -6,12 +6,9 @@ import pytest
 
 from helpers.run_model import check_sequence
 from helpers.sensitive_model import save_sensitive_model
+from helpers.variations import extended, slow
 
-SEEDS = [
-    *range(4),
-    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 30)),
-    *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(30, 200)),
-]
+SEEDS = [*range(4), *map(slow, range(4, 8)), *map(extended, range(8, 200))]
 
 
 @pytest.fixture(scope="module")

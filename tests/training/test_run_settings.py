@@ -154,7 +154,10 @@ def test_trial_of_the_official_config_does_not_count_as_finished(flat_folder):
 @pytest.mark.usefixtures("official")
 @pytest.mark.parametrize(
     "engine",
-    ["deepspeed_config=null", pytest.param("deepspeed_config=zero.json", marks=needs_deepspeed)],
+    [
+        "deepspeed_config=null",
+        pytest.param("deepspeed_config=zero.json", marks=[needs_deepspeed, pytest.mark.extended]),
+    ],
 )
 def test_finished_official_run_accepts_another_number_of_processes(flat_folder, engine):
     """The official config sets the batch size per process."""

@@ -218,7 +218,7 @@ def test_blocked_dataset_ends_the_process_without_saving(folder, workers):
 
 @needs_launcher
 @needs_deepspeed
-@pytest.mark.slow
+@pytest.mark.extended
 def test_frozen_rank_ends_the_job(folder):
     script = (ROOT / "scripts/launch.py", "train", "train.yaml", "--num_gpus=2", "--")
     with start_job(folder, *script, f"deepspeed_config={zero(folder)}", "stall_timeout=15") as job:

@@ -72,7 +72,7 @@ def test_trial_between_two_parts_of_a_run_gets_its_own_curve(flat_folder, caplog
 
 
 @needs_deepspeed
-@pytest.mark.slow
+@pytest.mark.extended
 def test_curves_of_deepspeed_go_with_their_run(flat_folder):
     keys = UNET | {"base": str(flat_folder), "deepspeed_config": str(write_json(stage=1))}
     keys |= {"tensorboard": str(ROOT)}

@@ -17,6 +17,7 @@ from helpers.stages import (
     prepared_task,
     run,
 )
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
 
@@ -40,7 +41,7 @@ def test_workers_get_equal_parts(batch_size, threads, workers):
     ("option", "parts"),
     [
         ("gradient_accumulation=2", 6),
-        ("gradient_checkpointing=true", 3),
+        extended("gradient_checkpointing=true", 3),
         ("mixed_precision=bf16", 3),
     ],
 )

@@ -71,6 +71,7 @@ def test_trained_lora_works_with_the_printed_command(
     assert file.read_text("utf-8") == text
 
 
+@pytest.mark.extended
 def test_repeating_continuing_and_restarting_a_healthy_run_logs_no_warning(
     clips: Path, flat_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -69,7 +69,7 @@ def test_playback_rate_is_valid_and_keeps_the_official_default(rates, fps):
     assert list_fps_options(config) == (["--fps", fps] if fps else [])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.usefixtures("small_scratch_model")
 def test_from_scratch_resumes_after_running_out_of_memory_and_losing_the_hub_cache(tmp_path):
     vae, other = (AutoencoderKL(block_out_channels=(8,), norm_num_groups=4) for _ in range(2))

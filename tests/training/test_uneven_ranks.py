@@ -56,7 +56,7 @@ def test_distillation_runs_the_motion_layers_at_strength_zero(tmp_path, flat_fol
         assert not weight.grad.any()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_zero3_validates_a_photo_next_to_a_video(tmp_path, flat_folder):
     """At this resolution, the feed-forward layers split only the video into chunks."""
     pytest.importorskip("deepspeed")

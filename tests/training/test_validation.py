@@ -29,6 +29,7 @@ from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
 from helpers.systems import needs_symlinks
 from helpers.tiny_adapter import adapter_training
+from helpers.variations import extended
 
 pytestmark = pytest.mark.usefixtures("cached_loading")
 
@@ -146,8 +147,10 @@ def open_captions(world: Path, folder: Path, datasets: object, cached: bool, *ke
 @pytest.mark.parametrize(
     "spelling",
     [
-        *("same", "parent", "hardlink", "replacement", "custom", "copy"),
-        pytest.param("symlink", marks=needs_symlinks),
+        *("same", "replacement", "custom", "copy"),
+        extended("parent"),
+        extended("hardlink"),
+        pytest.param("symlink", marks=[needs_symlinks, pytest.mark.extended]),
     ],
 )
 def test_validation_videos_are_held_out_of_all_datasets(

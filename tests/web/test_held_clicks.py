@@ -20,13 +20,13 @@ from helpers.browser import (
     reset_after_failure,
     served,
 )
+from helpers.variations import extended
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
 
 DOG = "a dog in the park"
 SMALL = {"Steps": 1, "Width": 32, "Height": 32}
-extended = partial(pytest.param, marks=pytest.mark.extended)
 
 
 @pytest.fixture(scope="module")
@@ -137,7 +137,7 @@ def test_auto_uses_typed_values_that_equal_a_default(visitor, tab):
 
 @pytest.mark.parametrize(
     ("button", "timeline"),
-    [("Add motion", "0: it runs; 8: it sits; 12: "), ("Remove", "0: it sits")],
+    [("Add motion", "0: it runs; 8: it sits; 12: "), extended("Remove", "0: it sits")],
 )
 def test_timeline_buttons_act_on_the_text_just_typed(visitor, button, timeline):
     visitor.field("Motion prompt").fill("0: it walks; 8: it jumps")
@@ -147,6 +147,7 @@ def test_timeline_buttons_act_on_the_text_just_typed(visitor, button, timeline):
     expect_timeline(visitor, timeline)
 
 
+@pytest.mark.extended
 def test_a_double_click_acts_only_on_the_first_control(visitor):
     """Each click moves another control under the pointer. Some devices count no clicks."""
     three = "0: it walks; 4: it sits; 8: it jumps"
@@ -172,6 +173,7 @@ def test_timeline_just_typed_is_generated(visitor):
     assert "--motion-prompt=0: it walks; 8: it jumps" in visitor.command
 
 
+@pytest.mark.extended
 def test_an_emptied_box_follows_the_default(visitor):
     visitor.settings(Guidance=3, Frames=2)
     for label in ("Guidance", "Steps"):
@@ -211,6 +213,7 @@ def test_typed_values_stay_until_they_are_reset(visitor):
         expect(visitor.field(label)).to_have_value("")
 
 
+@pytest.mark.extended
 def test_history_stays_when_the_address_is_opened_again(visitor):
     visitor.settings(Seed=41, Frames=2)
     submit(visitor)
@@ -219,6 +222,7 @@ def test_history_stays_when_the_address_is_opened_again(visitor):
     expect(list_history(visitor).first).not_to_contain_text("1 steps")
 
 
+@pytest.mark.extended
 def test_a_timeline_that_is_loaded_in_another_tab_gets_its_rows(visitor):
     visitor.settings(**{"Frames": 2, "Motion prompt": "0: it walks; 1: it sits"})
     visitor.tab("Generate")
@@ -231,6 +235,7 @@ def test_a_timeline_that_is_loaded_in_another_tab_gets_its_rows(visitor):
     expect_timeline(visitor, "0: it walks; 1: it sits")
 
 
+@pytest.mark.extended
 def test_compare_commands_work_after_a_change_of_steps(visitor, tmp_path):
     visitor.tab("Compare")
     visitor.settings(Seed=5, Frames=2)
@@ -250,6 +255,7 @@ def test_compare_commands_work_after_a_change_of_steps(visitor, tmp_path):
             assert (read_video(tmp_path / done.stdout.strip())[0] == read_video(shown)[0]).all()
 
 
+@pytest.mark.extended
 def test_removing_the_first_row_starts_the_next_at_frame_zero(visitor):
     type_into(visitor, "Motion prompt", "0: it walks; 8: it jumps")
     click(visitor, "Remove")
@@ -259,6 +265,7 @@ def test_removing_the_first_row_starts_the_next_at_frame_zero(visitor):
     assert "--motion-prompt=0: it jumps" in visitor.command
 
 
+@pytest.mark.extended
 def test_tiny_has_a_speed_field(visitor):
     click(visitor, visitor.page.get_by_role("radio", name="tiny"))
     visitor.settings(**{"Frames": 2, "Motion prompt": "it walks to the left"})
@@ -267,6 +274,7 @@ def test_tiny_has_a_speed_field(visitor):
     assert re.search("--model=tiny .*--speed=fast", visitor.command)
 
 
+@pytest.mark.extended
 def test_a_grid_uses_the_model_that_knows_all_characters(visitor):
     visitor.tab("Grid")
     visitor.settings(**{"Frames": 2, "Content prompts": f"a car in the city\n{DOG}"})
@@ -275,6 +283,7 @@ def test_a_grid_uses_the_model_that_knows_all_characters(visitor):
     assert f"--content={DOG}" in visitor.command
 
 
+@pytest.mark.extended
 def test_a_one_click_motion_extends_a_timeline(visitor):
     type_into(visitor, "Motion prompt", "0: it walks; 8: it sits")
     button = visitor.page.locator("#motions button").first
@@ -284,6 +293,7 @@ def test_a_one_click_motion_extends_a_timeline(visitor):
     assert "0: it walks; 8: it sits; 12: " in visitor.command
 
 
+@pytest.mark.extended
 def test_added_rows_stay_within_the_video(visitor):
     for _ in range(7):
         click(visitor, "Add motion")
@@ -303,6 +313,7 @@ def test_enter_submits_from_a_row_and_from_history(visitor):
     assert "a cat walks" in visitor.command
 
 
+@pytest.mark.extended
 def test_the_page_stops_asking_the_server_once_the_form_is_unchanged(visitor):
     """Every reply is held until another listener of the same field has a request under way."""
     held, page = [], visitor.page

@@ -55,6 +55,7 @@ def test_one_click_completes_the_timeline_and_generates_it(visitor):
     expect(rows).to_have_count(2)
 
 
+@pytest.mark.extended
 def test_history_shows_all_rows(visitor):
     for _ in range(4):
         visitor.request("a cute little dog runs to the left in the park", Steps=1, Frames=2)

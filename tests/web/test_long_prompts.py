@@ -13,6 +13,7 @@ from helpers.backbone_runs import save_wan
 from helpers.browser import Visitor, chromium, needs_chromium, served
 from helpers.tiny_ltx2 import save_ltx2
 from helpers.tiny_video_models import ltx_components
+from helpers.variations import extended
 
 OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 1, 9, 64, 64, 8, 2.5), strict=True))
 FULL = "a car moves up " * 7 + "a car"  # the 30 tokens that `sprites` reads
@@ -59,10 +60,10 @@ def list_truncations(*arguments):
     ("tab", "prompt", "motion", "dropped"),
     [
         ("generate", f"{FULL} falls", "", ["falls"]),
-        ("compare", f"{FULL} falls", "", ["falls"]),
+        extended("compare", f"{FULL} falls", "", ["falls"]),
         ("attention", "a car", f"{FULL} grows", ["grows"]),
         ("decompose", f"{FULL} falls", f"0: it spins; 4: {FULL} grows", ["falls", "grows"]),
-        ("grid", f"a frog\n{FULL} falls", f"{FULL} grows\nit spins", ["falls", "grows"]),
+        extended("grid", f"a frog\n{FULL} falls", f"{FULL} grows\nit spins", ["falls", "grows"]),
     ],
     ids=["generate", "compare", "attention", "timeline", "grid"],
 )

@@ -3,7 +3,6 @@
 import re
 import threading
 from dataclasses import replace
-from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
@@ -20,6 +19,7 @@ from helpers.browser import (
     reset_after_failure,
     served,
 )
+from helpers.variations import extended
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -28,7 +28,6 @@ FIRST, SECOND, OTHER = "a dog runs", "a cat jumps", "a bird flies"
 WAITING, RUNNING, FINISHED = "Waiting in the queue", "Step 1 of 8", "1 video in"
 STARTS = "button.start, .example-prompts button"
 SMALL = {"num_inference_steps": 1, "num_frames": 2, "width": 32, "height": 32}
-extended = partial(pytest.param, marks=pytest.mark.extended)
 
 
 class Model:
@@ -144,7 +143,7 @@ def test_nothing_submits_until_the_result_and_the_focus_returns(tab, model):
 @pytest.mark.parametrize(
     ("button", "pause"),
     [
-        ("button.start", 150),
+        extended("button.start", 150),
         ("#motions button", 0),
         extended("button.start", 0),
         extended("#motions button", 150),
@@ -185,6 +184,7 @@ def test_the_buttons_return_after_a_full_queue(context, tab, other, model):
     model.finish(tab)
 
 
+@pytest.mark.extended
 def test_a_queued_request_outlasts_an_example_and_a_history_entry(tabs, model):
     tab, other = tabs
     submit(tab, SECOND, RUNNING)
@@ -217,7 +217,8 @@ def test_a_queued_request_outlasts_a_slow_example(tab, other):
     other.stop()
 
 
-@pytest.mark.parametrize("status", [extended(WAITING), RUNNING])
+@pytest.mark.extended
+@pytest.mark.parametrize("status", [WAITING, RUNNING])
 def test_a_request_right_after_stop_keeps_its_status(tabs, model, status):
     tab, other = tabs
     if status == WAITING:
@@ -241,6 +242,7 @@ def test_a_request_right_after_stop_keeps_its_status(tabs, model, status):
     assert model.prompts == [OTHER if status == WAITING else FIRST, SECOND]
 
 
+@pytest.mark.extended
 def test_stop_works_before_gradio_has_queued_the_request(tab, model):
     with delayed(tab, "/queue/join") as wait:
         submit(tab, FIRST, WAITING)
@@ -254,6 +256,7 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
     assert model.prompts == [SECOND]
 
 
+@pytest.mark.extended
 def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
     tab.tab("Motion control")
     tab.field("Motion prompt").fill("")
@@ -303,7 +306,8 @@ def restore(context, address, storage):
     return visitor
 
 
-@pytest.mark.parametrize("state", ["closed", extended("open"), extended("reloading")])
+@pytest.mark.extended
+@pytest.mark.parametrize("state", ["closed", "open", "reloading"])
 def test_a_restored_tab_keeps_its_history_and_a_duplicate_gets_its_own(context, tab, model, state):
     """Both start with the storage of an open page, but only a duplicate has a live original."""
     original = Visitor(context.new_page(), tab.address)
@@ -341,6 +345,7 @@ def test_a_restored_tab_keeps_its_history_and_a_duplicate_gets_its_own(context, 
     copy.page.close()
 
 
+@pytest.mark.extended
 def test_the_page_works_if_storage_and_channels_are_refused(context, tab, model):
     page = context.new_page()
     page.add_init_script(
@@ -355,6 +360,7 @@ def test_the_page_works_if_storage_and_channels_are_refused(context, tab, model)
     page.close()
 
 
+@pytest.mark.extended
 def test_an_iframe_returns_the_focus_only_if_it_has_it(context, tab, model):
     page = Visitor(context.new_page(), tab.address, opens=False).page
     page.goto(f"{tab.address}theme.css")
@@ -374,7 +380,8 @@ def test_an_iframe_returns_the_focus_only_if_it_has_it(context, tab, model):
     page.close()
 
 
-@pytest.mark.parametrize("has_crashed", [extended(False), True])
+@pytest.mark.extended
+@pytest.mark.parametrize("has_crashed", [False, True])
 def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     submit(tab, FIRST, "queue: 1/1")
     if has_crashed:  # the page could not store its open tab
@@ -384,6 +391,7 @@ def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     other.stop()
 
 
+@pytest.mark.extended
 def test_after_a_reload_nothing_submits_until_stop_restores_the_buttons(tab, model):
     submit(tab, FIRST, RUNNING)
     with delayed(tab, "/run/", '"generate"') as wait:
@@ -413,6 +421,7 @@ def test_a_tab_that_is_opened_right_after_a_reload_stays_open(tab):
     tab.tab("Generate")
 
 
+@pytest.mark.extended
 def test_values_typed_before_the_next_frame_are_used(context, tab, model):
     """A busy browser renders late, and so delays the end of Gradio's mounting of a field."""
     visitor = Visitor(context.new_page(), tab.address)
@@ -444,6 +453,7 @@ def test_values_typed_before_the_next_frame_are_used(context, tab, model):
     page.close()
 
 
+@pytest.mark.extended
 def test_example_prompts_return_after_a_server_restart(
     context, model, flat_folder, tmp_path, monkeypatch
 ):

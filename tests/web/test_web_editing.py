@@ -138,9 +138,8 @@ def test_typed_rows_stay_while_the_prompt_is_retyped(visitor):
     expect(visitor.page.locator(".timeline-head span:visible")).to_have_text(["Frame", "Motion"])
 
 
-@pytest.mark.parametrize(
-    "box", ["Motion", pytest.param("Motion prompt", marks=pytest.mark.extended)]
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("box", ["Motion", "Motion prompt"])
 def test_a_copied_row_follows_the_prompt_until_it_is_edited(visitor, box):
     button(visitor, "Add motion").click()
     visitor.page.keyboard.type("a cat")
@@ -155,6 +154,7 @@ def test_a_copied_row_follows_the_prompt_until_it_is_edited(visitor, box):
     expect_motion(visitor, "0: a cat sits; 8: a cat")
 
 
+@pytest.mark.extended
 def test_a_speed_without_effect_gets_a_note_every_time(visitor):
     visitor.settings(Frames=2, Seed=1, Prompt="a tiger runs to the left in the forest")
     assert "Speed" not in submit(visitor)
@@ -188,6 +188,7 @@ def test_a_one_click_motion_can_be_undone(visitor, undo):
     expect_motion(visitor, "it dances slowly")
 
 
+@pytest.mark.extended
 def test_text_typed_after_a_one_click_motion_stays(visitor):
     visitor.settings(Frames=2, Seed=31)
     with delayed(visitor, "/run/", '"a dog jumps"') as wait:
@@ -208,6 +209,7 @@ def test_a_click_that_cannot_be_applied_says_why(visitor):
     expect_motion(visitor, "it walks; it jumps")
 
 
+@pytest.mark.extended
 def test_a_refused_one_click_motion_changes_nothing(visitor):
     visitor.field("Motion prompt").fill(TIMELINE)
     type_into(visitor, "Motion strength", "9")
@@ -219,6 +221,7 @@ def test_a_refused_one_click_motion_changes_nothing(visitor):
     expect_motion(visitor, f"{TIMELINE}; 12: a dog jumps")
 
 
+@pytest.mark.extended
 def test_toys_reports_the_action_that_a_typed_motion_replaces(visitor, out, tmp_path):
     visitor.page.get_by_role("radio", name="toys").check()
     visitor.settings(Frames=2)
@@ -244,6 +247,7 @@ def test_the_file_names_of_compare_say_off_and_on(visitor, out):
         assert records[name]["settings"]["motion_strength"] == strength
 
 
+@pytest.mark.extended
 def test_both_files_of_a_comparison_have_the_same_suffix(visitor, hold, out):
     visitor.settings(Frames=2, Seed=7, Prompt="a cat in the park")
     visitor.tab("Compare")
@@ -263,6 +267,7 @@ def test_both_files_of_a_comparison_have_the_same_suffix(visitor, hold, out):
     assert seeds == {f"{off}.mp4": 7, f"{off}-seed-31.mp4": 31, f"{on}-seed-31.mp4": 31}
 
 
+@pytest.mark.extended
 def test_history_does_not_name_a_file_that_holds_another_video(visitor, out):
     visitor.settings(Frames=2, Seed=91, Prompt="a horse in the park")
     submit(visitor)
@@ -310,6 +315,7 @@ def test_the_attention_figure_names_the_prompt_that_was_generated(visitor, monke
     assert draw.call_args.args[-1] == [f"Prompt: {DOG}", f"Motion prompt: {generated}"]
 
 
+@pytest.mark.extended
 def test_auto_uses_one_model_for_every_speed_factor(visitor):
     prompts = {"Prompt": "a car on the sand", "Motion prompt": "it moves to the right"}
     visitor.settings(Frames=2, Width=64, Height=64, **prompts)
@@ -319,6 +325,7 @@ def test_auto_uses_one_model_for_every_speed_factor(visitor):
         assert f"--speed={speed}x" in visitor.command
 
 
+@pytest.mark.extended
 def test_the_label_of_a_row_fits_all_columns(visitor, monkeypatch):
     write = Mock(wraps=generation.write_grid_video)
     monkeypatch.setattr(generation, "write_grid_video", write)
@@ -336,6 +343,7 @@ def test_the_label_of_a_row_fits_all_columns(visitor, monkeypatch):
     assert re.findall("--motion=([a-z ]+)", visitor.command) == labels
 
 
+@pytest.mark.extended
 def test_the_focus_moves_to_the_result_if_its_control_vanishes(visitor, hold):
     visitor.settings(Frames=2)
     submit(visitor)
@@ -407,6 +415,7 @@ def test_a_field_of_another_tab_does_not_block_generate(visitor):
     assert "ignores your" not in submit(visitor)
 
 
+@pytest.mark.extended
 def test_invalid_input_does_not_wait_and_notes_stay_with_their_visitor(visitor, hold):
     other = visitor.popup(visitor.address)
     other.settings(**SMALL, Frames=2)
@@ -431,6 +440,7 @@ def test_invalid_input_does_not_wait_and_notes_stay_with_their_visitor(visitor, 
     other.page.close()
 
 
+@pytest.mark.extended
 def test_a_history_entry_replaces_the_preview(visitor, hold):
     visitor.settings(Frames=2, Seed=121)
     submit(visitor)
@@ -468,6 +478,7 @@ def test_a_grid_keeps_a_motion_that_only_a_later_column_can_perform(visitor):
     assert re.findall("not trained on '(.*?)'.*'(.*?)'", status) == [(DOG, "it waves")]
 
 
+@pytest.mark.extended
 def test_the_previous_result_is_marked_after_a_stop_or_an_error(visitor, hold, monkeypatch):
     visitor.settings(Frames=2, Seed=41, Prompt="a deer runs")
     submit(visitor)
@@ -488,6 +499,7 @@ def test_the_previous_result_is_marked_after_a_stop_or_an_error(visitor, hold, m
     expect(visitor.status.locator(".previous")).to_have_text(previous)
 
 
+@pytest.mark.extended
 def test_captions_name_the_settings_that_differ(visitor):
     visitor.settings(Frames=2, Seed=7, Prompt="a cat sits in the snow", Guidance=2)
     for change in ({}, {"Guidance": 3}, {"Frames per second": 5}):
@@ -501,6 +513,7 @@ def test_captions_name_the_settings_that_differ(visitor):
     ]
 
 
+@pytest.mark.extended
 def test_the_opening_page_has_a_last_seed_and_a_reload_shows_changed_settings(visitor):
     visitor.reopen()
     button(visitor, "Last seed").click()
@@ -521,6 +534,7 @@ def test_the_opening_page_has_a_last_seed_and_a_reload_shows_changed_settings(vi
     expect(titles).to_have_text(["Settings", "Advanced settings"])
 
 
+@pytest.mark.extended
 def test_the_default_speed_can_be_typed(visitor):
     visitor.settings(Frames=2)
     expect(visitor.field("Speed")).to_have_attribute("placeholder", "Default: normal")
@@ -538,6 +552,7 @@ def test_the_placeholder_of_a_new_row_is_gray(visitor):
     assert row.evaluate(color, "::placeholder") == gray != row.evaluate(color)
 
 
+@pytest.mark.extended
 def test_the_attention_figure_shows_the_whole_timeline(visitor, monkeypatch):
     render = Mock(wraps=frame_overlays._render_text)
     monkeypatch.setattr(frame_overlays, "_render_text", render)

@@ -271,7 +271,7 @@ def test_buttons_fill_in_a_known_prompt(visitor, button, known):
     expect(visitor.page.locator(":is(#prompt textarea, button):focus")).to_have_count(1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_custom_model_shows_example_prompts(visitor, flat_folder, tmp_path):
     with served(tmp_path, model=str(flat_folder)) as url:
         other = visitor.popup(url)
@@ -411,7 +411,7 @@ def test_stop_cancels_the_generation(visitor, steps):
     assert visitor.videos(1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_progress_that_arrives_after_stop_is_not_an_error(visitor, steps):
     """Gradio reports a canceled request as a failure, possibly after Stop has been handled."""
     page, held = visitor.page, []
@@ -466,7 +466,6 @@ def test_a_reload_keeps_the_form_the_running_video_and_the_history(visitor, step
     other.page.close()
 
 
-@pytest.mark.slow
 @pytest.mark.extended  # test_one_request.py also fills the queue
 def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps):
     steps.release()
