@@ -20,6 +20,6 @@ def slow_except(cases, *quick):
 
 
 def extended_except(cases, *in_ci):
-    """Mark all cases as `extended` except for `in_ci`, which should cover every branch."""
+    """Mark all cases as `extended` except for `in_ci`."""
     assert all(case in cases for case in in_ci)
     return [case if case in in_ci else extended(case) for case in cases]

@@ -110,7 +110,7 @@ DemoPipeline.__call__ = partialmethod(DemoPipeline.__call__, **small)
 """Code that makes the pipeline calls of a Python program fast."""
 RUN = ("sh", "python")
 LONG_PAGES = ("deployment", "official")
-"""CI runs such commands in `test_ray_runs.py` and `test_official_readme.py` instead."""
+"""Pages that CI skips. `test_ray_runs.py` and `test_official_readme.py` run similar commands."""
 PROGRAM: Any = typer.main.get_command(app)
 
 
