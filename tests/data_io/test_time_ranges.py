@@ -12,6 +12,7 @@ from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
+from demo_t2v.data.pairing import pair_videos
 from demo_t2v.data.video import write_video
 
 SIZE = {"frames": 4, "fps": 8, "resolution": 16}
@@ -324,3 +325,17 @@ def test_shards_refuse_or_skip_an_impossible_range_as_training_does(open_table, 
         write_shards(open_table(table), tmp_path / "shards")
     assert write_shards(open_table(table, max_bad_share=0.5), tmp_path / "shards") == 1
     assert [clip.caption for clip in ShardedClips(tmp_path / "shards", **SIZE)] == ["night"]
+
+
+@pytest.mark.parametrize(
+    ("table", "expected"),
+    [
+        (TABLES[-1], [(1, "start,end:s"), (2, "start_frame,end_frame:frames")]),
+        ("file,start,duration,text / @,,,a / @,1,soon,b", [(1, None), (2, "start+duration:s")]),
+        ("@,a dog,x / @,a cat,y / @,a cow,z", [(1, None), (2, None), (3, None)]),
+    ],
+)
+def test_pairs_tell_their_row_and_time_columns(open_table, tmp_path, table, expected):
+    open_table(table)
+    pairs = pair_videos(tmp_path, tmp_path / "table.csv").pairs
+    assert [(p.row, p.time_columns and p.time_columns.option) for p in pairs] == expected

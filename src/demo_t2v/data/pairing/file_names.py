@@ -147,7 +147,7 @@ def _check_agreement(
     (method, rows), *others = matches
     for other_method, other in others:
         for clip, row in rows.items():
-            if clip not in other or texts[other[clip]] != texts[row]:
+            if clip not in other or texts[other[clip]].drop_origin() != texts[row].drop_origin():
                 reason = f"it can be paired by {method}, or by {other_method}"
                 if method == other_method:
                     reason = "the name contains several numbers"
@@ -183,7 +183,8 @@ def _uses_every_text(rows: Mapping[str, int], texts: list[VideoCaptionPair]) -> 
     if len({*rows.values()}) == len(rows):
         return len(rows) == len(texts)
     by_folder = sorted((posixpath.dirname(clip), row) for clip, row in rows.items())
-    return [texts[row] for _, row in by_folder] == texts
+    plain = [text.drop_origin() for text in texts]
+    return [plain[row] for _, row in by_folder] == plain
 
 
 def check_prompt_folders(

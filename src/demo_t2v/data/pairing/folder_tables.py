@@ -93,7 +93,7 @@ def merge_equal_tables(found: dict[str, PairingResult], folder: Path) -> Pairing
         return first
     pairs = []
     for pair, *copies in zip_longest(first.pairs, *(other.pairs for other in others)):
-        if len({row and row._replace(unread=None) for row in (pair, *copies)}) > 1:
+        if len({row and row.drop_origin() for row in (pair, *copies)}) > 1:
             raise SeveralTablesError(
                 f"{folder} contains several caption tables ({format_examples([*found])}).",
                 remedy="Choose one with --captions, or with `captions` in a config.",

@@ -10,13 +10,16 @@ import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.video.sampling import TimeRange
+
+if TYPE_CHECKING:
+    from demo_t2v.data.pairing.time_ranges import TimeColumns
 
 QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
 _STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{QUOTED.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
@@ -87,6 +90,14 @@ class VideoCaptionPair(NamedTuple):
     problem: str = ""
     """Why the row cannot be read. Such a row counts as unusable."""
     unread: UnreadNumbers | None = None
+    row: int = 0
+    """The row of the table or list, counted from 1 without the header, or 0 if there is none."""
+    time_columns: TimeColumns | None = None
+    """The columns and the unit that `time_range` was read from, even if it is unreadable."""
+
+    def drop_origin(self) -> VideoCaptionPair:
+        """Return the pair without the fields that say where it was read, for comparisons."""
+        return self._replace(unread=None, row=0, time_columns=None)
 
 
 @dataclass(frozen=True)

@@ -238,4 +238,4 @@ def _read_record(file: Path) -> TableRow:
     """Read a JSON file that holds an object, a caption or a list of captions."""
     content = read_json(file)
     fields = content if isinstance(content, dict) else {"caption": content}
-    return TableRow(str(file), [*fields.values()], 1, tuple(fields) or ("caption",))
+    return TableRow(str(file), [*fields.values()], 0, tuple(fields) or ("caption",))

@@ -107,11 +107,9 @@ def pair_with_table(
         options = replace(options, path_column=None, caption_column=None)
     elif finder and _is_data_row(sample[0].header, finder):
         numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
-        sample.insert(
-            0, TableRow(f"{table}, first row", sample[0].header, 0, (), merged=sample[0].merged)
-        )
-        sample = [record._replace(header=numbers) for record in sample]
-        records = (record._replace(header=numbers) for record in records)
+        first = TableRow(f"{table}, row 1", sample[0].header, 1, numbers, merged=sample[0].merged)
+        sample = [first, *(_renumber_row(record, numbers) for record in sample)]
+        records = (_renumber_row(record, numbers) for record in records)
     columns = collect_columns(sample)
     path = choose_path_column(table, columns, finder, options.path_column, probe)
     if path is None:
@@ -139,6 +137,13 @@ def _is_data_row(header: Sequence[str], finder: VideoFinder) -> bool:
     if {*_normalize_header(header)} & {*PATH_COLUMNS, *CAPTION_COLUMNS}:
         return False
     return any(finder.search([str(cell).strip()]).files for cell in header)
+
+
+def _renumber_row(record: TableRow, header: tuple[str, ...]) -> TableRow:
+    """Return a row as it is counted if the presumed header is the first data row."""
+    number = record.number + 1
+    where = record.where.replace(f", row {record.number} (", f", row {number} (")
+    return record._replace(where=where, number=number, header=header)
 
 
 class RowReader:
@@ -196,7 +201,7 @@ class RowReader:
                 if self._keeps_error_rows:
                     key = "" if get_spreadsheet_error(key) else _join_path(cells, folders, key)
                     problem = f"{record.where}: A cell contains the error {error}."
-                    yield VideoCaptionPair(key, (), problem=problem)
+                    yield VideoCaptionPair(key, (), problem=problem, row=record.number)
                 elif warn:
                     warn_about_spreadsheet_error(record.where, error)
                 continue
@@ -215,9 +220,11 @@ class RowReader:
                     captions = parse_captions(" ".join(parts))
             if not captions and self._needs_captions:
                 uncaptioned.append(key or record.where)
-            pair = VideoCaptionPair(key, captions, parts[0], parts[1])
+            pair = VideoCaptionPair(key, captions, parts[0], parts[1], row=record.number)
             if times and (found := self.ranges.read(cells)):
-                yield from _split_by_range(pair._replace(problem=found[1]), found[0])
+                ranges, columns, problem = found
+                pair = pair._replace(problem=problem, time_columns=columns)
+                yield from _split_by_range(pair, ranges)
             elif unread and (numbers := find_unread_numbers(record.where, cells, unread, caption)):
                 yield pair._replace(unread=numbers)
             else:

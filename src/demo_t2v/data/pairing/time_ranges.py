@@ -80,6 +80,11 @@ class TimeColumns:
         has_length = len(names) == 2 and ("+" in columns or bool(LENGTH_NAME.fullmatch(names[1])))
         return cls(names, unit.strip(), has_length, is_declared=True)
 
+    @property
+    def option(self) -> str:
+        """The value of `time_columns` that reads these columns, such as `start,end:s`."""
+        return f"{('+' if self.has_length else ',').join(self.names)}:{self.unit}"
+
     def parse(self, cells: Sequence[Any]) -> list[TimeRange]:
         """Return the ranges in a row's cells, or `[UNREADABLE]`. Empty cells give no range."""
         texts = [format_path(cell) for cell in cells]
@@ -214,18 +219,18 @@ class RangeReader:
         ]
         return [index for _, indices in self._selected for index in indices]
 
-    def read(self, row: Sequence[Any]) -> tuple[list[TimeRange], str] | None:
-        """Return a row's ranges, if it has any, and why they cannot be read."""
-        problem = ""
+    def read(self, row: Sequence[Any]) -> tuple[list[TimeRange], TimeColumns, str] | None:
+        """Return a row's ranges, if it has any, their columns, and why they cannot be read."""
+        unreadable = None
         for columns, indices in self._selected:
             cells = [row[index] for index in indices]
             is_time = columns in self._certain or columns.may_hold_times(cells)
             ranges = columns.parse(cells) if is_time else []
             if ranges == [UNREADABLE]:
-                problem = problem or columns.describe_problem(cells)
+                unreadable = unreadable or (ranges, columns, columns.describe_problem(cells))
             elif ranges:
-                return ranges, ""
-        return ([UNREADABLE], problem) if problem else None
+                return ranges, columns, ""
+        return unreadable
 
     def check_declared_names(self, table: str) -> None:
         """Raise AmbiguityError if no row so far had one of the declared columns."""

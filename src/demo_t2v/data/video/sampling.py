@@ -38,20 +38,30 @@ class TimeRange(NamedTuple):
         """The fields that caches and shards record, with `is_declared` only if it has an effect."""
         return self[:] if self.is_declared and not self.is_uncut else self[:4]
 
+    def is_already_cut(self, total: int, rate: Fraction) -> bool:
+        """Return True if a video of `total` frames at `rate` fps was cut to this range before.
+
+        Such a video is used whole. The result is False if the range is simply the whole video.
+        """
+        scale = 1 if self.in_frames else float(rate)
+        start, end = self.start * scale, self.end * scale
+        if self.is_uncut or start > end or (start == 0 and end >= total):
+            return False
+        # A cut clip is as long as its range, whereas a source video reaches the range's end.
+        misfit = end - total if end < math.inf and not self.is_declared else 0
+        is_as_long = abs(total - (end - start)) <= max(misfit, _RANGE_TOLERANCE * rate)
+        return is_as_long or (not self.is_declared and (start >= total or not end))
+
     def locate(self, total: int, rate: Fraction) -> range:
         """Return the frames that the range covers in a video of `total` frames at `rate` fps.
 
         The times of a clip that is already cut refer to its source, so all frames are returned.
         Raises VideoError if the range contains no frames.
         """
+        if self.is_already_cut(total, rate):
+            return range(total)
         scale = 1 if self.in_frames else float(rate)
         start, end = self.start * scale, self.end * scale
-        if not self.is_uncut and start <= end:
-            # A cut clip is as long as its range, whereas a source video reaches the range's end.
-            misfit = end - total if end < math.inf and not self.is_declared else 0
-            is_as_long = abs(total - (end - start)) <= max(misfit, _RANGE_TOLERANCE * rate)
-            if is_as_long or (not self.is_declared and (start >= total or not end)):
-                return range(total)
         if frames := range(*(math.ceil(min(time, total) - 1e-3) for time in (start, end))):
             return frames
         unit = "frames" if self.in_frames else "s"
