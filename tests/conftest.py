@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sys
 import tempfile
 from collections import Counter
@@ -57,6 +58,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
     config.pluginmanager.register(network_guard)
+    # After `make test &` in a script, the tests and their subprocesses would ignore Ctrl-C.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     uses_gpu = config.getoption("gpu")
     if not uses_gpu:
         hide_accelerators()

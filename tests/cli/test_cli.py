@@ -23,7 +23,7 @@ from demo_t2v.data.video import read_video
 from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.runner import Runner
 from helpers import in_process
-from helpers.processes import accept_interrupts, started
+from helpers.processes import started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line, messages
 from helpers.program import run as run_process
 from helpers.systems import link_or_copy, needs_posix, needs_signals
@@ -351,7 +351,6 @@ def test_ctrl_c_keeps_finished_videos(workdir: Path) -> None:
         [*COMMAND, *words, "--batch-size", "1", "--json"],
         cwd=workdir,
         env=ENVIRONMENT,
-        preexec_fn=accept_interrupts,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     ) as process:

@@ -33,7 +33,7 @@ from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
-from helpers.processes import accept_interrupts, started
+from helpers.processes import started
 from helpers.sensitive_model import make_sensitive_pipeline, save_sensitive_model
 from helpers.systems import needs_signals
 
@@ -392,7 +392,7 @@ def test_learn_motion_command_rejects_invalid_arguments(
 def test_ctrl_c_leaves_no_file(clip: Path, model: Path, tmp_path: Path) -> None:
     environment = program.ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "cache")}
     words = ("learn-motion", clip, "--name", "hop", "--model", model, "--steps", 100_000)
-    options = {"cwd": tmp_path, "env": environment, "preexec_fn": accept_interrupts}
+    options = {"cwd": tmp_path, "env": environment}
     runs = tmp_path / "cache" / "demo-t2v" / "motion-words"
     with started([*program.COMMAND, *words], stderr=subprocess.PIPE, **options) as running:
         deadline = time.monotonic() + program.TIMEOUT

@@ -121,7 +121,6 @@ def test_ctrl_c_ends_a_command_whose_terminal_has_stopped_reading():
         import signal, termios
         from demo_t2v.cli.progress import progress_bar
         from demo_t2v.core.signals import stop_on_signals
-        signal.signal(signal.SIGINT, signal.default_int_handler)
         with stop_on_signals(timeout=0.1), progress_bar("training", 1):
             termios.tcflow(2, termios.TCOOFF)
             signal.raise_signal(signal.SIGINT)

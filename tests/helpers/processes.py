@@ -1,6 +1,5 @@
 """Utilities for starting child processes and inspecting them through /proc on Linux."""
 
-import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -26,11 +25,6 @@ def started(command: Sequence[object], **options: Any) -> Iterator[subprocess.Po
                 process.wait(timeout=30)
             except subprocess.TimeoutExpired:
                 process.kill()
-
-
-def accept_interrupts() -> None:
-    """Restore the default SIGINT handler, which background jobs ignore. Use as `preexec_fn`."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def children(parent: int) -> list[int]:

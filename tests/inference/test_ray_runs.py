@@ -21,7 +21,7 @@ from safetensors.torch import save_file
 from demo_t2v.core.file_hashes import hash_path
 from demo_t2v.inference.outputs import MANIFEST
 from helpers import program
-from helpers.processes import accept_interrupts, command_line, descendants, needs_proc, started
+from helpers.processes import command_line, descendants, needs_proc, started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
 from helpers.ray_faults import MANY_DEATHS
 from helpers.ray_nodes import start_head
@@ -80,7 +80,6 @@ def start_on_ray(folder, *words, fault=None, variables=None):
             cwd=folder,
             env=make_environment(fault) | (variables or {}),
             stderr=stderr,
-            preexec_fn=accept_interrupts,
         ) as process,
     ):
         yield process

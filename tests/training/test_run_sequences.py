@@ -1,7 +1,5 @@
 """Random sequences of training commands follow the rules in `helpers/run_model.py`."""
 
-import signal
-
 import pytest
 
 from helpers.run_model import check_sequence
@@ -14,14 +12,6 @@ SEEDS = [*range(4), *map(slow, range(4, 8)), *map(extended, range(8, 200))]
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
     return save_sensitive_model(tmp_path_factory.mktemp("base"))
-
-
-@pytest.fixture(autouse=True)
-def _allow_ctrl_c():
-    """A test run in the background of a shell inherits an ignored SIGINT."""
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, previous)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -248,12 +248,10 @@ def test_ctrl_c_stops_a_download_and_keeps_complete_files(tmp_path, hub, monkeyp
         return file.read_bytes()
 
     monkeypatch.setattr(hub, "content", content)
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         assert in_process.run(tmp_path, "download", *destination).returncode == 130
     finally:
         has_stopped.set()
-        signal.signal(signal.SIGINT, previous)
     assert not [*tmp_path.rglob("*.incomplete")]
     hub.sent.clear()
     assert in_process.run(tmp_path, "download", *destination).returncode == 0
