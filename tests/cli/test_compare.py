@@ -83,6 +83,16 @@ def test_column_equals_the_separate_commands(work, loads):
     assert len(list_videos(out)) == 6  # without the side-by-side video
 
 
+def test_repeated_comparison_writes_the_same_files(work):
+    def compare():
+        run(work, "compare 'a car falls' --model model --steps 1 --vary guidance=1,2 --out out")
+        return {file.name: file.read_bytes() for file in (work / "out").iterdir() if file.is_file()}
+
+    first = compare()
+    assert "report.html" in first
+    assert compare() == first
+
+
 def test_added_value_generates_only_its_column(work, loads):
     run(work, f"compare {COMMON} --vary guidance_scale=1,2 --out out")
     next((work / "out/guidance-2").glob("*.mp4")).unlink()

@@ -60,7 +60,8 @@ def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
     upgraded["metrics"] = metrics = [dict(metric) for metric in tree.get("metrics", ())]
     for metric in metrics:
         if metric["name"].endswith(f" ({DEFAULT_FLOW})"):
-            metric["depends_on"] = {FLOW_VERSION_KEY: 1} | metric["depends_on"]
+            metric["depends_on"] = {**metric["depends_on"]}  # reports show the keys in this order
+            metric["depends_on"].setdefault(FLOW_VERSION_KEY, 1)
             flow_version = flow_version or metric["depends_on"][FLOW_VERSION_KEY]
         if version < 3 and (match := _MISSING_OPTION.match(metric.get("not_computed", ""))):
             metric["missing_option"] = match[1]
