@@ -272,7 +272,7 @@ def test_video_is_opened_once_for_all_of_its_shuffled_ranges(tmp_path, monkeypat
 
 def test_each_range_counts_toward_the_limit_of_unusable_rows(tmp_path):
     file = write_kind(tmp_path / "film.mp4", Kind("mp4"))
-    with pytest.raises(ClipError, match="1 of 9 videos"):
+    with pytest.raises(ClipError, match="1 of 9 time ranges"):
         pack(file, [*RANGES[:-1], ("soon", 1), ("later", 2)])
 
 

@@ -321,7 +321,7 @@ def test_table_without_a_path_column_keeps_its_ranges(open_table):
 @pytest.mark.parametrize("times", ["20,30", "5,4", "4,4"])
 def test_shards_refuse_or_skip_an_impossible_range_as_training_does(open_table, tmp_path, times):
     table = f"file,start,end,caption / @,{times},day / @,0,3,night"
-    with pytest.raises(ClipError, match=r"1 of 2 videos.*empty or outside"):
+    with pytest.raises(ClipError, match=r"1 of 2 time ranges.*empty or outside"):
         write_shards(open_table(table), tmp_path / "shards")
     assert write_shards(open_table(table, max_bad_share=0.5), tmp_path / "shards") == 1
     assert [clip.caption for clip in ShardedClips(tmp_path / "shards", **SIZE)] == ["night"]

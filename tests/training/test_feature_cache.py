@@ -279,7 +279,8 @@ def test_data_commands_end_to_end(world: Path, tmp_path: Path) -> None:
         done = run(tmp_path, "data", "shards", *named, "--megabytes", 1, "--seed", 5)
     assert write.call_args.kwargs == {"megabytes": 1, "seed": 5}
     assert (done.returncode, done.stdout) == (0, "tars\n")
-    pairing, *others = done.stderr.splitlines()
+    pairing, summary, *others = done.stderr.splitlines()
+    assert summary.endswith("4 rows of 4 videos: 3 usable, 1 missing")
     assert slashes(pairing).startswith(
         "Paired videos with made/captions.csv (paths in `videoid`, captions"
     )

@@ -14,7 +14,7 @@ from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_resources import check_frames_fit
 from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_RESOLUTION
-from demo_t2v.core.messages import format_examples, silence_library_logs
+from demo_t2v.core.messages import format_count, format_examples, silence_library_logs
 from demo_t2v.core.path_checks import path_exists
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def shards(
         float | None,
         typer.Option(
             help="Maximum fraction of rows that cannot be packed, not counting missing videos. "
-            "Corrupt videos are not detected. Default: 0.1."
+            "Corrupt videos are packed as they are. Default: 0.1."
         ),
     ] = None,
     megabytes: Annotated[float | None, typer.Option(help="Shard size in MB. Default: 64.")] = None,
@@ -97,7 +97,9 @@ def shards(
     Videos are not re-encoded. A row with a time range stores only that part of its video.
     """
     from demo_t2v.data.clips import VideoClips
-    from demo_t2v.data.clips.shards import MISSING_REASON, check_shard_options, write_shards
+    from demo_t2v.data.clips.shards import check_shard_options, write_shards
+    from demo_t2v.data.clips.summary import format_summary, sample_row_counts
+    from demo_t2v.data.clips.video_clips import MISSING_REASON
 
     columns: dict[str, Any] = {}
     if path_column or caption_column:  # detect the other column instead of using WebVid's
@@ -105,9 +107,13 @@ def shards(
     if csv and not path_exists(csv) and path_exists(videos / csv):  # as in `train --captions`
         csv = videos / csv
     options = drop_none(time_columns=time_columns, max_bad_share=max_bad_share)
-    source = VideoClips(csv or videos, videos, **columns, **options)
+    # The clip length is chosen later, so no video counts as too short.
+    source = VideoClips(csv or videos, videos, repeat_frames=True, **columns, **options)
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)
+    with progress_bar("checking the videos", None):
+        summary = format_summary(source, sample_row_counts(source, held_out=None))
+    typer.echo(f"{source.bad.where}: {summary}", err=True)
     with progress_bar("writing the shards", None):
         written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
     reasons = source.bad.reasons
@@ -116,7 +122,17 @@ def shards(
         _print_skipped([f"{len(missing):,} missing videos: {format_examples(missing)}"])
         reasons = {key: reason for key, reason in reasons.items() if reason != MISSING_REASON}
     _print_skipped([f"{key}: {reason}" for key, reason in reasons.items()])
-    typer.echo(f"{written} videos", err=True)
+    unreadable = [
+        source.get_display_name(row)
+        for row, check in source.checks.items()
+        if check.problem and not check.is_missing and source.get_clip_name(row) not in reasons
+    ]
+    if unreadable:
+        names = format_examples([*dict.fromkeys(unreadable)])
+        typer.echo(
+            f"These corrupt videos were packed, and training will skip them: {names}", err=True
+        )
+    typer.echo(format_count(written, source.row_noun), err=True)
     typer.echo(out)
 
 

@@ -60,6 +60,10 @@ class BadVideoTracker:
     reasons: dict[str, str] = field(default_factory=dict)
     on_bad: Callable[[str], None] | None = None
     """Callback that receives the message for each bad video, before the limit is checked."""
+    noun: str = "video"
+    """What the keys stand for, in messages."""
+    advise: Callable[[], str] = str
+    """Returns a better remedy than raising the limit, or "" if there is none."""
     _draws: int = 0
     _known: set[str] = field(default_factory=set)
     _is_deferred: bool = False
@@ -131,7 +135,7 @@ class BadVideoTracker:
         if not self.exceeds_limit():
             return
         total = max(self._total or 0, self.tried)
-        count = f"{self.num_failed:,} of {total:,} videos"
+        count = f"{self.num_failed:,} of {total:,} {self.noun}s"
         if self.tried < total:
             count = f"At least {count}"
         remedy = (
@@ -143,8 +147,13 @@ class BadVideoTracker:
             f"{self.where}: {count} could not be used, but `max_bad_share` allows a fraction of "
             f"{self.max_share:g}. Fix them or remove them from the dataset: "
             f"{self.format_examples()}.",
-            remedy=remedy if self.num_failed < total else "",
+            remedy=self.advise() or (remedy if self.num_failed < total else ""),
         )
+
+    def check_final_limit(self, total: int) -> None:
+        """Apply the limit exactly, once all `total` videos that exist have been tried."""
+        self.tried = self._total = max(total, self.num_failed)
+        self.check_limit()
 
     @cached_property
     def _total(self) -> int | None:

@@ -229,6 +229,6 @@ def _warn_about_incomplete_decoding(
         limit,
         sum(segment.length / segment.fps for segment in segments),
         len({segment.key for segment in segments}),
-        len(videos),
+        videos.count_files(),
         "" if is_full else advice,
     )

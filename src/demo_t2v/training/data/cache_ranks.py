@@ -18,6 +18,7 @@ from demo_t2v.core.messages import inform
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.cache_staleness import CacheChecker
 from demo_t2v.training.data.cache_writer import CacheWriter, OnClip
+from demo_t2v.training.data.row_summaries import log_summaries_before_encoding
 from demo_t2v.training.data.sources import log_bad_videos
 from demo_t2v.training.distributed.store import STOPPED, RankMessages, get_node_name
 
@@ -44,6 +45,7 @@ def _complete_caches(
     """Check the caches of all datasets, so that a refusal comes first, and then encode them."""
     configs = config.split_by_dataset()
     checkers = [_check_once(item, index, messages) for index, item in enumerate(configs)]
+    log_summaries_before_encoding(config, checkers)
     for item, checker in zip(configs, checkers, strict=True):
         if checker.chunks.bad is not None and checker.stale_chunks:
             log_bad_videos(checker.chunks.bad)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -36,6 +36,7 @@ class VideoHoldout:
         videos: The dataset, if it replaces unusable videos during training.
         has_unique_keys: False for shards, in which different videos may have the same key.
         candidates: If set, only the first clip of each of these videos can be a validation clip.
+        excluded: The keys of the videos that `exclude_clips` has held out.
     """
 
     iter_keys: Callable[[], Iterable[str]]
@@ -44,7 +45,7 @@ class VideoHoldout:
     videos: VideoClips | None = None
     has_unique_keys: bool = True
     candidates: Collection[str] | None = None
-    _excluded: set[str] = field(default_factory=set)
+    excluded: set[str] = field(default_factory=set)
 
     def select_candidates(self, shapes: Sequence[ClipShape | None]) -> Sequence[ClipShape | None]:
         """Return `shapes` with None for each clip that cannot be a validation clip."""
@@ -71,14 +72,38 @@ class VideoHoldout:
             if is_new and (len(checked) < _MAX_IDENTIFIED_VIDEOS or _get_stem(key) in stems):
                 checked.add(key)
                 if _identify_video(self.folder, key) in identities:
-                    self._excluded.add(key)
-            if key in self._excluded:
+                    self.excluded.add(key)
+            if key in self.excluded:
                 shapes[clip] = None
 
     def exclude_replacements(self) -> None:
         """Stop using the validation videos as replacements. Load the validation clips first."""
         if self.videos is not None:
-            self.videos.hold_out(self._excluded)
+            self.videos.hold_out(self.excluded)
+
+
+class ClipList(NamedTuple):
+    """The clips of one dataset, as needed to choose the validation clips."""
+
+    shapes: Sequence[ClipShape | None]
+    """Shape of each clip, or None for unused clips."""
+    of_same_video: Callable[[int], Iterable[int]] = lambda clip: (clip,)
+    """Returns the indices of all clips from the same video as a given clip, including that clip."""
+    holdout: VideoHoldout | None = None
+    """Finds the validation videos among the other clips, if the dataset names its videos."""
+
+    @property
+    def held_out_videos(self) -> Collection[str]:
+        """The keys of the videos that `hold_out_clips` has excluded from training."""
+        return self.holdout.excluded if self.holdout else ()
+
+
+def hold_out_clips(
+    datasets: Sequence[ClipList], count: int
+) -> tuple[Sequence[Sequence[ClipShape | None]], Sequence[tuple[int, int]]]:
+    """Apply `split_validation_clips` to the clips of all datasets."""
+    shapes, of_same_video, holdouts = zip(*datasets, strict=True)
+    return split_validation_clips(shapes, count, of_same_video, holdouts)
 
 
 def _exclude_validation_videos(

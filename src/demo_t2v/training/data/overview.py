@@ -83,7 +83,7 @@ def log_video_summary(
         vocabulary = Vocabulary.read(base) if base else None
         is_split = is_cached or is_split_without_cache(source)
         clips = sum(map(source.count_segments_from_metadata, files)) if is_split else len(files)
-        inform(f"{source.bad.where}: {_summarize_files(files, clips, len(source))}")
+        inform(f"{source.bad.where}: {_summarize_files(files, clips, source)}")
         if any(any(source.get_prompts(row)) for row in range(len(source))[:_MAX_TOKENIZED_ROWS]):
             inform(
                 f"{source.bad.where}: Using the content and motion columns as separate prompts "
@@ -96,7 +96,7 @@ def log_video_summary(
             _log.warning("%s: %s", source.bad.where, line, extra={"each": True})
 
 
-def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
+def _summarize_files(files: Sequence[VideoMetadata], clips: int, source: VideoClips) -> str:
     """Summarize the video, image and clip counts, and the durations and shapes of the videos."""
     videos = [file for file in files if file.rate]
     images = len(files) - len(videos)
@@ -106,10 +106,10 @@ def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> s
         length = " to ".join(dict.fromkeys(f"{value:.1f}" for value in (seconds[0], seconds[-1])))
         shapes = Counter(map(_classify_aspect_ratio, videos)).most_common()
         named = ", ".join(f"{count:,} {shape}" for shape, count in shapes)
-        parts.append(f"{_format_count(len(videos), 'video')} of {length} s ({named})")
+        parts.append(f"{_format_count(len(videos), source.row_noun)} of {length} s ({named})")
     if images:
         parts.append(_format_count(images, "image"))
-    among = f"{rows:,} rows, including " if rows > MAX_INSPECTED_VIDEOS else ""
+    among = "A sample has " if len(source) > MAX_INSPECTED_VIDEOS else ""
     summary = among + " and ".join(parts)
     return f"{summary}, in {clips:,} clips" if clips > len(files) else summary
 
@@ -200,8 +200,14 @@ def warn_about_framing(videos: VideoClips, remedy: str) -> None:
             )
 
 
+def _select_distinct_videos(videos: VideoClips, count: int) -> list[int]:
+    """Return up to `count` evenly spaced rows, no two of which have the same video."""
+    rows = get_evenly_spaced_indices(len(videos), min(len(videos), count))
+    return [*{videos.get_display_name(row): row for row in rows}.values()]
+
+
 def _warn_about_small_videos(videos: VideoClips) -> None:
-    rows = get_evenly_spaced_indices(len(videos), min(len(videos), _VIDEOS_FOR_SIZE))
+    rows = _select_distinct_videos(videos, _VIDEOS_FOR_SIZE)
     small = []
     for row in rows:
         with suppress(ClipError, VideoError, OSError):  # training reports unreadable videos
@@ -223,7 +229,7 @@ def _warn_about_small_videos(videos: VideoClips) -> None:
 
 def _measure_videos(videos: VideoClips) -> Iterator[tuple[str, float, float]]:
     """Yield the name, the fraction of lost motion and the fraction of black bars of some videos."""
-    for row in get_evenly_spaced_indices(len(videos), min(len(videos), _VIDEOS)):
+    for row in _select_distinct_videos(videos, _VIDEOS):
         with suppress(ClipError, VideoError, OSError):  # training reports unreadable videos
             file = videos.get_video(row)[1]
             metadata = videos.buckets.read_metadata(file, with_aspect=True)
