@@ -54,7 +54,7 @@ def test_table_without_sampled_videos_warns_and_is_still_packed(
     (tmp_path / "a.csv").write_text(f"videoid,name\n{first},a\nv1,b\nv2,c\n", encoding="utf-8")
     done = run(tmp_path, "data", "shards", "--csv", "a.csv", "--videos", "videos", "--out", "out")
     assert done.returncode == 0, done.stderr
-    assert first in caplog.text + done.stderr
-    assert ("2 of 2 sampled" in caplog.text) == (first == "v0")
+    assert first in caplog.text
+    assert "2 of 2 sampled" in caplog.text
     with tarfile.open(tmp_path / "out/00000.tar") as tar:
         assert len(tar.getnames()) == 2

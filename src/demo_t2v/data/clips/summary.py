@@ -70,7 +70,8 @@ def sample_row_counts(
     )
     existing = sum(existence.values())
     is_exact = len(existence) == len(videos) and len(sample) >= existing
-    scale = len(videos) / len(existence) * existing / max(1, len(sample))
+    present = min(len(videos) - missing, len(videos) * existing / len(existence))
+    scale = present / max(1, len(sample))
     unusable, cut = (round(scale * found[name]) for name in (Status.UNUSABLE, Status.ALREADY_CUT))
 
     held_rows = (row for key in held_out or () for row in videos.find_rows(key))
