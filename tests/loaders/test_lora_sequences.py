@@ -7,7 +7,6 @@ import os
 import random
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any
 
 import pytest
@@ -15,45 +14,11 @@ import torch
 from torch import Tensor
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.motion_pipelines import LTX2MotionPipeline, LTXMotionPipeline, WanMotionPipeline
+from helpers.lora_families import FAMILIES, LAYERS, NORM, build, generate, get_layer, make_lora
 from helpers.loras import denoise, make_adapted, make_pipeline
 from helpers.pipelines import differ
-from helpers.tiny_ltx2 import ltx2_components
-from helpers.tiny_video_models import ltx_components, wan_components
 
 NAMES = ("style", "camera", "speed")
-TRANSFORMER_LAYERS = ("attn1.to_q", "attn1.to_k", "attn2.to_v")
-LAYERS = {
-    "DEMO": (
-        "unet.time_embedding.linear_1",
-        "unet.time_embedding.linear_2",
-        "motion_encoder.encoder.layers.0.self_attn.v_proj",
-    ),
-    "Wan": tuple(f"transformer.blocks.0.{name}" for name in TRANSFORMER_LAYERS),
-    "LTX": tuple(f"transformer.transformer_blocks.0.{name}" for name in TRANSFORMER_LAYERS),
-    "LTX-2": (
-        "transformer.transformer_blocks.0.attn1.to_q",
-        "transformer.transformer_blocks.0.audio_attn1.to_k",
-        "connectors.text_proj_in",
-    ),
-}
-NORM = "transformer.blocks.0.attn1.norm_q"
-
-
-@cache
-def build(family: str) -> Any:
-    if family == "DEMO":
-        return make_pipeline()
-    if family == "Wan":
-        return WanMotionPipeline(**wan_components())
-    if family == "LTX-2":
-        return LTX2MotionPipeline(**ltx2_components())
-    return LTXMotionPipeline(**ltx_components())
-
-
-def get_layer(pipe: Any, name: str) -> Any:
-    component, _, path = name.partition(".")
-    return getattr(pipe, component).get_submodule(path)
 
 
 @torch.no_grad()
@@ -65,20 +30,6 @@ def measure(pipe: Any, family: str) -> dict[str, Tensor]:
         inputs = torch.eye(layer.in_features)
         weights[name] = (layer(inputs) - layer(0 * inputs)).T
     return weights
-
-
-def make_lora(family: str, seed: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Return a LoRA for two of the three layers, and its update of each weight."""
-    generator, tensors, updates = torch.Generator().manual_seed(seed), {}, {}
-    for name in LAYERS[family][: seed % 3] + LAYERS[family][seed % 3 + 1 :]:
-        out, into = get_layer(build(family), name).weight.shape
-        down, up = (torch.randn(size, generator=generator) / 4 for size in ((2, into), (out, 2)))
-        tensors |= {f"{name}.lora_A.weight": down, f"{name}.lora_B.weight": up}
-        updates[name] = up @ down
-    if family == "Wan" and seed % 2:
-        shape = get_layer(build(family), NORM).weight.shape
-        tensors[f"{NORM}.diff"] = updates[NORM] = torch.randn(shape, generator=generator)
-    return tensors, updates
 
 
 @dataclass
@@ -120,9 +71,10 @@ def take_step(pipe: Any, family: str, state: ByHand, rng: random.Random) -> str:
         state.activate({each: state.active[each] for each in state.fused} | {name: 1.0})
         state.is_enabled = True
     elif action == "set":
-        names = rng.sample(loaded, rng.randint(1, len(loaded)))
+        names = rng.sample(loaded, rng.randint(0, len(loaded)))
         state.activate({name: rng.choice((0.0, 0.5, 1.0, -1.5)) for name in names})
         pipe.set_adapters(names, [*state.active.values()])
+        state.is_enabled = True
     elif action == "fuse":
         scale, active = rng.choice((1.0, 1.0, 0.5, 0.0)), [*state.active]
         named = rng.choice([None, None, rng.sample(active, min(1, len(active)))])
@@ -166,7 +118,7 @@ def run_sequence(family: str, seed: int) -> None:
         ),
     ],
 )
-@pytest.mark.parametrize("family", LAYERS)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_random_sequences_equal_weights_merged_by_hand(family: str, seeds: range) -> None:
     for seed in seeds:
         run_sequence(family, seed)
@@ -184,35 +136,72 @@ def test_unfusing_restores_every_bit_of_the_base(dtype: torch.dtype) -> None:
     torch.testing.assert_close(pipe.unet.state_dict(), expected, atol=0, rtol=0)
 
 
-def call_wan(pipe: Any, **options: Any) -> Tensor:
-    size = {"height": 32, "width": 32, "num_frames": 5, "num_inference_steps": 1}
-    generator = torch.Generator().manual_seed(0)
-    return pipe("a car", generator=generator, output_type="latent", **size, **options).frames
-
-
 @pytest.mark.parametrize("is_fused", [False, True])
 def test_scale_of_a_wan_call_applies_to_that_call(is_fused: bool) -> None:
     pipe = deepcopy(build("Wan"))
-    base = call_wan(pipe)
+    base = generate(pipe)
     pipe.load_lora_weights(make_lora("Wan", 1)[0], "style")
-    full = call_wan(pipe)
+    full = generate(pipe)
     pipe.set_adapters("style", 0.5)
-    half = call_wan(pipe)
+    half = generate(pipe)
     assert differ(half, full)
     if is_fused:
         pipe.fuse_lora()
     for scale, expected in ((0, base), (2, full), (1, half)):
-        found = call_wan(pipe, attention_kwargs={"scale": scale})
+        found = generate(pipe, attention_kwargs={"scale": scale})
         torch.testing.assert_close(found, expected, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_each_request_gets_its_own_loras(family: str) -> None:
+    pipe = deepcopy(build(family))
+    pipe.set_adapters([])
+    base = generate(pipe)
+    pipe.load_lora_weights(make_lora(family, 1)[0], "style")
+    adapted = generate(pipe)
+    assert differ(adapted, base)
+    pipe.fuse_lora()
+    pipe.set_adapters([])
+    assert torch.equal(generate(pipe), base)
+    assert pipe.get_active_adapters() == []
+    pipe.disable_lora()
+    pipe.set_adapters(["style"])
+    assert torch.equal(generate(pipe), adapted)
+
+
+def test_unknown_name_leaves_the_loras_disabled() -> None:
+    pipe = make_adapted()
+    pipe.disable_lora()
+    with pytest.raises(ValueError, match="missing"):
+        pipe.set_adapters(["missing"])
+    assert torch.equal(denoise(pipe), denoise(make_pipeline()))
+
+
+@pytest.mark.parametrize(("family", "name"), [("DEMO", "unet"), ("Wan", "transformer")])
+def test_loras_of_a_compiled_component_can_be_switched(family: str, name: str) -> None:
+    pipe = deepcopy(build(family))
+    base = measure(pipe, family)
+    pipe.load_lora_weights(make_lora(family, 2)[0], "style")
+    adapted = measure(pipe, family)
+    setattr(pipe, name, torch.compile(getattr(pipe, name), backend="eager"))
+    for change, expected in (
+        (lambda: pipe.set_adapters([]), base),
+        (lambda: pipe.set_adapters("style"), adapted),
+        (pipe.disable_lora, base),
+        (pipe.enable_lora, adapted),
+        (lambda: pipe.delete_adapters("style"), base),
+    ):
+        change()
+        torch.testing.assert_close(measure(pipe, family), expected)
 
 
 def test_methods_of_a_component_also_change_a_fused_lora() -> None:
     pipe = deepcopy(build("Wan"))
     pipe.load_lora_weights(make_lora("Wan", 1)[0], "style")
-    expected = call_wan(pipe, attention_kwargs={"scale": 0.5})
+    expected = generate(pipe, attention_kwargs={"scale": 0.5})
     pipe.fuse_lora()
     pipe.transformer.set_adapters("style", 0.5)
-    torch.testing.assert_close(call_wan(pipe), expected, atol=1e-4, rtol=0)
+    torch.testing.assert_close(generate(pipe), expected, atol=1e-4, rtol=0)
 
 
 def test_impossible_fusions_are_refused_and_change_nothing() -> None:
@@ -233,7 +222,7 @@ def test_impossible_fusions_are_refused_and_change_nothing() -> None:
     assert torch.equal(denoise(pipe), expected)
 
 
-@pytest.mark.parametrize("family", LAYERS)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_loading_leaves_the_global_random_state_alone(family: str) -> None:
     pipe = deepcopy(build(family))
     state = torch.get_rng_state()

@@ -26,6 +26,8 @@ class _Claim:
 
 
 _claims: Final[set[_Claim]] = set()
+_awaited: Final[dict[int, _Claim]] = {}
+"""The claim that each waiting thread needs."""
 _claims_changed: Final = Condition()
 
 
@@ -33,7 +35,8 @@ def lock_pipeline(pipeline: Any, components: Iterable[Any]) -> AbstractContextMa
     """Lock a pipeline and the given components, which other pipelines may share.
 
     The lock is reentrant. A thread takes all objects at once and holds none of them while it waits,
-    so a running call's callback can call a pipeline for which another thread is waiting.
+    so a running call's callback can call a pipeline for which another thread is waiting. If the
+    callbacks of two threads each need the other's pipeline, one goes ahead while the other waits.
     """
     shared = [unwrap_module(component) for component in components if component is not None]
     return _hold(_Claim(get_ident(), {id(pipeline), *map(id, shared)}))
@@ -43,10 +46,33 @@ def lock_pipeline(pipeline: Any, components: Iterable[Any]) -> AbstractContextMa
 def _hold(claim: _Claim) -> Iterator[None]:
     try:
         with _claims_changed:
-            _claims_changed.wait_for(lambda: not any(map(claim.conflicts_with, _claims)))
+            _awaited[claim.thread] = claim
+            _claims_changed.notify_all()  # this wait may complete a cycle
+            _claims_changed.wait_for(lambda: _can_proceed(claim))
+            del _awaited[claim.thread]
             _claims.add(claim)
         yield
     finally:
         with _claims_changed:
+            _awaited.pop(claim.thread, None)
             _claims.discard(claim)
             _claims_changed.notify_all()
+
+
+def _can_proceed(claim: _Claim) -> bool:
+    """Return True unless the claim conflicts with a thread that could finish without this one."""
+    return all(_waits_for(holder, claim.thread) for holder in _list_holders(claim))
+
+
+def _list_holders(claim: _Claim) -> set[int]:
+    return {other.thread for other in _claims if claim.conflicts_with(other)}
+
+
+def _waits_for(thread: int, target: int) -> bool:
+    """Return True if `thread` waits for `target`, directly or through other threads."""
+    seen, pending = set[int](), {thread}
+    while pending:
+        seen.add(current := pending.pop())
+        if current in _awaited and current != target:
+            pending |= _list_holders(_awaited[current]) - seen
+    return target in seen

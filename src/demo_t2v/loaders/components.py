@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
 from demo_t2v.core.extras import has_version
+from demo_t2v.core.library_patches import load_exclusively
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.loaders.weight_variants import (
     find_sole_variant,
@@ -62,9 +63,10 @@ def load_component(kind: Any, folder: Path, **options: Any) -> Any:
     if "dtype" in options and hasattr(kind, "load_config"):  # a diffusers model
         options[DTYPE] = options.pop("dtype")
     try:
-        network, found = _find_saved_class(kind, folder).from_pretrained(
-            folder, variant=variant, output_loading_info=True, **options
-        )
+        with load_exclusively():
+            network, found = _find_saved_class(kind, folder).from_pretrained(
+                folder, variant=variant, output_loading_info=True, **options
+            )
     except UnpicklingError:  # torch's message would suggest unsafe loading
         raise ModelError(
             f"Cannot load the weights in {folder} because the file is corrupt or contains pickled "

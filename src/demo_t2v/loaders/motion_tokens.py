@@ -19,6 +19,7 @@ from torch import Tensor
 from demo_t2v.conditioning.motion_tokens import MOTION_TOKEN_WEIGHTS, check_token_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import MotionTokenError
+from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.weight_files import save_tensors
 from demo_t2v.loaders.base_model import (
@@ -217,8 +218,9 @@ class MotionTokenMixin:
                 f"{source}: A motion token named <{name}> is already loaded. Use a different name."
             )
         model = get_base_model_name(getattr(self, "unet", None))
-        check_token_compatibility(token, encode, source, read_base_model(file), model)
-        self.motion_words[name] = token.vectors
+        with lock_pipeline(self, [encode.motion_encoder]):  # a call may scale its LoRAs
+            check_token_compatibility(token, encode, source, read_base_model(file), model)
+            self.motion_words[name] = token.vectors
 
     def unload_motion_tokens(self, names: str | Sequence[str] | None = None) -> None:
         """Unload motion tokens.

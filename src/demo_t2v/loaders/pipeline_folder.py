@@ -22,6 +22,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.extras import get_repository_url
+from demo_t2v.core.library_patches import load_exclusively
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.adapted import get_base_model_folder, read_adapted_defaults
@@ -79,7 +80,8 @@ class DownloadMixin:
         folder = cls._fetch(name, options)
         variant = options.get("variant")
         check_model_files(folder, variant, (*options, *cls.foreign_components))
-        with nullcontext() if issubclass(cls, FolderMixin) else refuse_random_weights():
+        check_weights = nullcontext if issubclass(cls, FolderMixin) else refuse_random_weights
+        with load_exclusively(), check_weights():
             pipeline: Any = super().from_pretrained(folder, **options)  # type: ignore[misc]
         for key in pipeline.config.keys() & {"unet", "transformer", "transformer_2"} - {*options}:
             if (denoiser := getattr(pipeline, key)) is not None:

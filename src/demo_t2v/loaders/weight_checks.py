@@ -28,7 +28,6 @@ _OTHER_COMPONENT: Final = (
     r"^((audio_)?vae|vocoder|text_encoders|duration_head)\.|image_embedder\.(norm|ff)"
 )
 _RESTORE: Final = "Restore this folder from the model's diffusers repository."
-_PATCH_LOCK: Final = threading.RLock()
 
 
 def check_model_files(folder: Path, variant: str | None, without: Collection[str] = ()) -> None:
@@ -95,6 +94,7 @@ def refuse_random_weights() -> Iterator[None]:
 
     Unlike a comparison of key names, this info allows for tied weights and renamed legacy keys.
     diffusers' pipelines cannot request it, so `from_pretrained` is patched, for this thread only.
+    Use it in `load_exclusively`.
     """
     thread = threading.get_ident()
 
@@ -107,13 +107,12 @@ def refuse_random_weights() -> Iterator[None]:
         return network
 
     patched: Any = PreTrainedModel
-    with _PATCH_LOCK:
-        original = vars(patched)["from_pretrained"]
-        patched.from_pretrained = classmethod(load)
-        try:
-            yield
-        finally:
-            patched.from_pretrained = original
+    original = vars(patched)["from_pretrained"]
+    patched.from_pretrained = classmethod(load)
+    try:
+        yield
+    finally:
+        patched.from_pretrained = original
 
 
 def _map_tensors(files: Collection[Path]) -> dict[str, Tensor]:

@@ -19,6 +19,7 @@ from diffusers.models.model_loading_utils import load_gguf_checkpoint
 from torch import Tensor, nn
 
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.library_patches import load_exclusively
 from demo_t2v.loaders.components import DTYPE
 from demo_t2v.loaders.original_keys import convert_connector_key, convert_keys
 from demo_t2v.loaders.readers import FP8_METADATA_KEYS, read_tensors
@@ -151,7 +152,7 @@ def load_single_file(
     """Load a transformer that computes in `dtype`, keeping quantized weights in quantized form."""
     from accelerate import init_empty_weights  # slow to import
 
-    with init_empty_weights():
+    with load_exclusively(), init_empty_weights():
         transformer = transformer_class.from_config(transformer_class.load_config(config_folder))
     stored = load_gguf_checkpoint(str(file.path)) if file.is_gguf else read_tensors(file.path)
     tensors = {key: stored[name] for key, name in _map_keys(stored, transformer).items()}
@@ -166,12 +167,13 @@ def load_single_file(
                 torch.float32 if float32_modules & {*key.split(".")} else dtype
             )
     if file.is_gguf:
-        return transformer_class.from_single_file(
-            weights,
-            config=str(config_folder),
-            quantization_config=GGUFQuantizationConfig(compute_dtype=dtype),
-            **{DTYPE: dtype},
-        )
+        with load_exclusively():
+            return transformer_class.from_single_file(
+                weights,
+                config=str(config_folder),
+                quantization_config=GGUFQuantizationConfig(compute_dtype=dtype),
+                **{DTYPE: dtype},
+            )
     transformer.load_state_dict(weights, assign=True)
     for key in file.quantized_bytes:
         name = key.removesuffix(".weight")

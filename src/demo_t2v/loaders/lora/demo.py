@@ -11,7 +11,7 @@ import json
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +25,12 @@ from transformers import CLIPTextModel
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.library_patches import (
+    create_parameters_on,
+    load_exclusively,
+    patch_in_thread,
+    skip_initialization,
+)
 from demo_t2v.core.path_checks import make_folder
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.core.unused_packages import diagnose_broken_package, ignore_outdated_quantizers
@@ -177,8 +183,8 @@ def write_lora_file(
     """Write LoRA tensors with their peft settings and further safetensors metadata."""
     text = json.dumps(settings, default=sorted, sort_keys=True)  # sets become lists
     tensors = {key: tensor.contiguous() for key, tensor in tensors.items()}
-    with atomic_write(Path(file)) as partial:
-        save_tensors(partial, tensors, {"format": "pt", METADATA: text, **metadata})
+    with atomic_write(Path(file)) as unfinished:
+        save_tensors(unfinished, tensors, {"format": "pt", METADATA: text, **metadata})
 
 
 def load_lora(
@@ -259,7 +265,16 @@ def _list_unloaded_components(networks: Mapping[str, Any]) -> list[str]:
 @contextmanager
 def adding_lora(networks: Iterable[Any]) -> Iterator[None]:
     """Let peft add layers without using up random numbers or warning about the loaded LoRAs."""
-    with suspend_offloading(networks), torch.random.fork_rng([]), warnings.catch_warnings():
+    from peft.tuners import tuners_utils
+
+    init_empty_weights = partial(create_parameters_on, torch.device("meta"))
+    with (
+        suspend_offloading(networks),
+        load_exclusively(),
+        patch_in_thread(tuners_utils, "init_empty_weights", init_empty_weights),
+        skip_initialization(),
+        warnings.catch_warnings(),
+    ):
         warnings.filterwarnings("ignore", "Already found a `peft_config` attribute")
         warnings.filterwarnings("ignore", "Adapter .* was active which is now deleted")
         yield

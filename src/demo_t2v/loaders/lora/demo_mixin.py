@@ -21,6 +21,7 @@ from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.loaders.base_model import METADATA_KEY
 from demo_t2v.loaders.lora.mixin import (
     AdapterMixin,
+    between_calls,
     check_option_names,
     choose_adapter_name,
     select_file_options,
@@ -58,6 +59,7 @@ class LoraMixin(AdapterMixin, LoraBaseMixin):
 
     _lora_loadable_modules = ["unet", "content_encoder", "motion_encoder"]  # noqa: RUF012
 
+    @between_calls
     def load_lora_weights(
         self,
         source: str | Path | Mapping[str, Tensor],
@@ -185,11 +187,12 @@ class LoraMixin(AdapterMixin, LoraBaseMixin):
             self._save_lora_layers(Path(save_directory), weight_name, options)
             return
         require_peft()
-        name = self._select_loaded_lora(adapter_name, "save")
-        loaded = self.get_list_adapters()
-        networks = {key: getattr(self, key) for key, adapters in loaded.items() if name in adapters}
-        with suspend_offloading(networks.values()):
-            write_lora(Path(save_directory), networks, None, name, weight_name or LORA_WEIGHTS)
+        with self._lock_loras():
+            name, components = self._select_loaded_lora(adapter_name, "save"), self._uncompiled
+            loaded = components.get_list_adapters()
+            networks = {key: getattr(components, key) for key in loaded if name in loaded[key]}
+            with suspend_offloading(networks.values()):
+                write_lora(Path(save_directory), networks, None, name, weight_name or LORA_WEIGHTS)
 
     @classmethod
     def _save_lora_layers(

@@ -5,16 +5,19 @@ from __future__ import annotations
 import math
 import re
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from functools import wraps
 from itertools import count
-from typing import Any, Final
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from diffusers.loaders.lora_base import LoraBaseMixin
+from diffusers.utils.torch_utils import unwrap_module
 from torch import nn
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import suggest_name
+from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.core.run_folder import LORA_WEIGHTS
 from demo_t2v.loaders.hub_files import HUB_OPTIONS
 from demo_t2v.loaders.lora.effects import (
@@ -28,6 +31,30 @@ from demo_t2v.loaders.offloading import suspend_offloading
 
 _IGNORED_OPTIONS: Final = ("use_safetensors", "low_cpu_mem_usage", "proxies")
 
+MixinT = TypeVar("MixinT", bound="AdapterMixin")
+P = ParamSpec("P")
+
+
+def between_calls(
+    method: Callable[Concatenate[MixinT, P], None],
+) -> Callable[Concatenate[MixinT, P], None]:
+    """Make a method wait for the calls of other threads, whose videos it would change."""
+
+    @wraps(method)
+    def locked(pipeline: MixinT, /, *args: P.args, **options: P.kwargs) -> None:
+        with pipeline._lock_loras():
+            method(pipeline, *args, **options)
+
+    return locked
+
+
+class _UncompiledComponents(LoraBaseMixin):
+    """Runs diffusers' LoRA methods, which would skip a component that `torch.compile` wraps."""
+
+    def __init__(self, networks: Mapping[str, Any]) -> None:
+        self._lora_loadable_modules = [*networks]
+        vars(self).update({name: unwrap_module(network) for name, network in networks.items()})
+
 
 class AdapterMixin:
     """Makes the effect of LoRAs follow from the active adapters and their weights."""
@@ -39,6 +66,13 @@ class AdapterMixin:
     @property
     def _lora_networks(self) -> dict[str, Any]:
         return {name: getattr(self, name, None) for name in self._lora_loadable_modules}
+
+    @property
+    def _uncompiled(self) -> _UncompiledComponents:
+        return _UncompiledComponents(self._lora_networks)
+
+    def _lock_loras(self) -> AbstractContextManager[None]:
+        return lock_pipeline(self, self._lora_networks.values())
 
     @property
     def fused_loras(self) -> set[str]:
@@ -66,27 +100,47 @@ class AdapterMixin:
         return sorted({name for net in networks for name in getattr(net, "peft_config", ())})
 
     def get_active_adapters(self) -> list[str]:
-        """Return the names of the active LoRAs of all components."""
+        """Return the names of the active LoRAs, even while `disable_lora` is in effect."""
         layers = list_lora_layers(self._lora_networks.values())
         active = {name for layer in layers for name in list_active_loras(layer)}
         ordered = dict.fromkeys(name for layer in layers for name in layer.active_adapters)
         return [name for name in ordered if name in active]
 
+    @between_calls
     def set_adapters(self, adapter_names: list[str] | str, adapter_weights: Any = None) -> None:
-        """Activate only the named LoRAs, with the given weights, even if LoRAs are fused."""
-        with change_loras(self._lora_networks.values()):
-            LoraBaseMixin.set_adapters(self, adapter_names, adapter_weights)
+        """Activate only the named LoRAs, even if LoRAs are fused or disabled.
 
+        Args:
+            adapter_names: The names of loaded LoRAs. An empty list selects the base model.
+            adapter_weights: One weight, or a list with one per LoRA. Defaults to 1. As in
+                diffusers, a dict holds a weight for each component.
+
+        Raises:
+            ValueError: If a LoRA is not loaded, or the lists differ in length.
+        """
+        networks = self._lora_networks.values()
+        is_base_model = not isinstance(adapter_names, str) and not adapter_names
+        with change_loras(networks):
+            if is_base_model:  # diffusers would raise KeyError
+                for layer in list_lora_layers(networks):
+                    layer.set_adapter([])
+            else:
+                self._uncompiled.set_adapters(adapter_names, adapter_weights)
+                self._uncompiled.enable_lora()
+
+    @between_calls
     def disable_lora(self) -> None:
-        """Disable all LoRAs, including fused ones, until `enable_lora` is called."""
+        """Disable all LoRAs, including fused ones, until `enable_lora` or `set_adapters`."""
         with change_loras(self._lora_networks.values()):
-            LoraBaseMixin.disable_lora(self)
+            self._uncompiled.disable_lora()
 
+    @between_calls
     def enable_lora(self) -> None:
         """Undo `disable_lora`."""
         with change_loras(self._lora_networks.values()):
-            LoraBaseMixin.enable_lora(self)
+            self._uncompiled.enable_lora()
 
+    @between_calls
     def fuse_lora(
         self,
         components: list[str] | None = None,
@@ -138,6 +192,7 @@ class AdapterMixin:
             self.unfuse_lora(components)
             raise
 
+    @between_calls
     def unfuse_lora(self, components: list[str] | None = None) -> None:
         """Restore the base weights. The LoRAs stay active, at their adapter weights."""
         layers = self._list_layers(components)
@@ -145,14 +200,16 @@ class AdapterMixin:
             for layer in layers:
                 get_fused_scales(layer).clear()
 
+    @between_calls
     def unload_lora_weights(self) -> None:
         """Remove all LoRAs. Fused LoRAs remain part of the base weights, unless disabled."""
         networks, names = self._lora_networks.values(), self.list_lora_names()
         with suspend_offloading(networks), change_loras(networks):
             for network in networks:
                 bake_fused_loras(network, names)
-            LoraBaseMixin.unload_lora_weights(self)
+            self._uncompiled.unload_lora_weights()
 
+    @between_calls
     def delete_adapters(self, adapter_names: list[str] | str) -> None:
         """Remove the named LoRAs like `unload_lora_weights`, without activating other LoRAs."""
         names = [adapter_names] if isinstance(adapter_names, str) else adapter_names
@@ -163,12 +220,13 @@ class AdapterMixin:
             kept = [[n for n in layer.active_adapters if n not in names] for layer in layers]
             for network in networks:
                 bake_fused_loras(network, names)
-            LoraBaseMixin.delete_adapters(self, names)
+            self._uncompiled.delete_adapters(names)
             for layer, active in zip(layers, kept, strict=True):
                 layer.set_adapter(active)
             if not self.list_lora_names():
-                LoraBaseMixin.unload_lora_weights(self)
+                self._uncompiled.unload_lora_weights()
 
+    @between_calls
     def save_pretrained(self, *args: Any, **options: Any) -> None:
         """Save the model. Raises UserError if LoRAs are loaded, because peft renames weights."""
         networks = self._lora_networks.values()
@@ -197,7 +255,7 @@ class AdapterMixin:
                 layer.set_adapter(names)
                 if hotswap:
                     get_fused_scales(layer).pop(name, None)
-            LoraBaseMixin.enable_lora(self)
+            self._uncompiled.enable_lora()
 
     def _list_layers(self, components: list[str] | None) -> list[Any]:
         networks = self._lora_networks

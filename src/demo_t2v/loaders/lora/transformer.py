@@ -28,7 +28,12 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.lora.demo import adding_lora, require_peft
 from demo_t2v.loaders.lora.effects import register_differences
 from demo_t2v.loaders.lora.files import DOWN, UP, Lora, Parts, build_peft_settings, read_lora
-from demo_t2v.loaders.lora.mixin import AdapterMixin, choose_adapter_name, select_file_options
+from demo_t2v.loaders.lora.mixin import (
+    AdapterMixin,
+    between_calls,
+    choose_adapter_name,
+    select_file_options,
+)
 from demo_t2v.loaders.original_keys import convert_connector_key, convert_keys
 
 TRANSFORMER: Final = "transformer"
@@ -51,6 +56,7 @@ _TEXT_LAYER: Final = re.compile(r"lora_te\d?_|text_encoders?\.")
 class TransformerLoraMixin(AdapterMixin):
     """Loads LoRAs into a Wan or LTX pipeline."""
 
+    @between_calls
     def load_lora_weights(
         self,
         pretrained_model_name_or_path_or_dict: str | Path | Mapping[str, Tensor],
