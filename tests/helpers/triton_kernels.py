@@ -215,6 +215,7 @@ def compile_for(capability, dtypes):
     run, shared = jit.JITFunction.run, {}
 
     def only_compile(self, *args, grid, **options):
+        assert options["enable_fp_fusion"]
         kernel = run(self, *args, grid=grid, **options | {"warmup": True})
         shared[f"{self.__name__} {kernel.hash[:8]}"] = kernel.metadata.shared
 

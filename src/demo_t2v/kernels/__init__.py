@@ -7,6 +7,7 @@ autocast. All functions have a backward pass.
 
 Sizes that depend on the video are run-time arguments, so that a new size compiles few variants.
 Grids have one dimension, because the others are limited to 65,535 programs. Indices have 64 bits.
+Every launch passes `enable_fp_fusion`, because Triton 3.9 warns that its default will change.
 """
 
 from demo_t2v.kernels.attention import attention_with_map, short_attention

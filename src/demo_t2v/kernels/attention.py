@@ -151,6 +151,7 @@ class _Attention(KernelFunction):
             key_tile,
             _HEAD_DIM,
             num_warps=query_tile // _MIN_TILE,
+            enable_fp_fusion=True,
         )
         ctx.save_for_backward(*inputs, token_index)
         return y.transpose(1, 2), None if maps is None else maps.mean(dim=-1)
@@ -185,6 +186,7 @@ class _Attention(KernelFunction):
             _HEAD_DIM,
             num_warps=8 if key_tile == _MAX_KEYS else query_tile // _MIN_TILE,
             num_stages=1 if query_tile == _MIN_TILE else 2,
+            enable_fp_fusion=True,
         )
         dkeys, dvalues = sums[:, :, 0] if parts == 1 else sums.sum(dim=2).to(keys.dtype)
         return dquery.transpose(1, 2), dkeys.transpose(1, 2), dvalues.transpose(1, 2), None

@@ -78,7 +78,9 @@ class _Geglu(KernelFunction):
         x, channels = x.contiguous(), x.shape[-1] // 2
         y = x.new_empty((*x.shape[:-1], channels))
         rows = y.numel() // channels
-        _geglu[_make_grid(rows, channels)](x, y, rows, channels, _ROWS, _COLUMNS)
+        _geglu[_make_grid(rows, channels)](
+            x, y, rows, channels, _ROWS, _COLUMNS, enable_fp_fusion=True
+        )
         ctx.save_for_backward(x)
         return y
 
@@ -87,7 +89,9 @@ class _Geglu(KernelFunction):
         (x,), channels = saved, dy.shape[-1]
         rows, dx = dy.numel() // channels, torch.empty_like(x)
         grid = _make_grid(rows, channels)
-        _geglu_backward[grid](x, dy.contiguous(), dx, rows, channels, _ROWS, _COLUMNS)
+        _geglu_backward[grid](
+            x, dy.contiguous(), dx, rows, channels, _ROWS, _COLUMNS, enable_fp_fusion=True
+        )
         return dx
 
 
@@ -100,7 +104,9 @@ class _AddWithBias(KernelFunction):
         y = torch.empty_like(x)
         rows = x.numel() // channels
         grid = _make_grid(rows, channels)
-        _add_with_bias[grid](x, update, bias.contiguous(), y, rows, channels, _ROWS, _COLUMNS)
+        _add_with_bias[grid](
+            x, update, bias.contiguous(), y, rows, channels, _ROWS, _COLUMNS, enable_fp_fusion=True
+        )
         return y.movedim(-1, 1)
 
     @staticmethod

@@ -267,7 +267,9 @@ class _GroupNorm(KernelFunction):
         x = x.movedim(1, -1).contiguous()
         samples, rows, channels, blocks, parts, part_rows = _measure(x)
         sums = x.new_empty((samples, parts, 2, channels), dtype=torch.float32)
-        _sum_channels[(samples * parts * blocks,)](x, sums, rows, channels, parts, part_rows, _TILE)
+        _sum_channels[(samples * parts * blocks,)](
+            x, sums, rows, channels, parts, part_rows, _TILE, enable_fp_fusion=True
+        )
         affine = sums.new_empty((samples, 2, channels))
         statistics = torch.empty_like(affine) if has_gradients else None
         has_sample_offsets = offset is not None and offset.ndim == 2
@@ -287,10 +289,11 @@ class _GroupNorm(KernelFunction):
             eps,
             _MAX_PARTS,
             _MAX_GROUP_WIDTH,
+            enable_fp_fusion=True,
         )
         y = torch.empty_like(x)
         grid = (samples * count_tiles(rows, _TILE) * blocks,)
-        _apply_affine[grid](x, affine, y, rows, channels, int(silu), _TILE)
+        _apply_affine[grid](x, affine, y, rows, channels, int(silu), _TILE, enable_fp_fusion=True)
         ctx.save_for_backward(x, affine, statistics)
         ctx.options = groups, int(silu), has_sample_offsets
         return y.movedim(-1, 1)
@@ -303,7 +306,7 @@ class _GroupNorm(KernelFunction):
         tile = _BACKWARD_ROWS, _TILE
         sums = affine.new_empty((samples, parts, 3, channels))
         _sum_gradients[(samples * parts * blocks,)](
-            *inputs, sums, rows, channels, parts, part_rows, silu, *tile
+            *inputs, sums, rows, channels, parts, part_rows, silu, *tile, enable_fp_fusion=True
         )
         terms = affine.new_empty((samples, 5, channels))
         _compute_gradient_terms[(samples * groups,)](
@@ -316,10 +319,11 @@ class _GroupNorm(KernelFunction):
             channels // groups,
             _MAX_PARTS,
             _MAX_GROUP_WIDTH,
+            enable_fp_fusion=True,
         )
         dx = torch.empty_like(x)
         _apply_gradient_terms[(samples * count_tiles(rows, _BACKWARD_ROWS) * blocks,)](
-            *inputs, terms, dx, rows, channels, silu, *tile
+            *inputs, terms, dx, rows, channels, silu, *tile, enable_fp_fusion=True
         )
         dweight = dbias = doffset = None
         if any(ctx.needs_input_grad[2:4]):

@@ -109,6 +109,7 @@ class _AddLayerNorm(KernelFunction):
             eps,
             tile_rows,
             tile_columns,
+            enable_fp_fusion=True,
         )
         ctx.save_for_backward(total, weight)
         ctx.eps = eps
@@ -138,6 +139,7 @@ class _AddLayerNorm(KernelFunction):
             ctx.eps,
             tile_rows,
             tile_columns,
+            enable_fp_fusion=True,
         )
         dweight, dbias = (None, None) if sums is None else sums.sum(dim=0)
         return dx, dx if ctx.needs_input_grad[1] else None, dweight, dbias, None
