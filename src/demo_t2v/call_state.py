@@ -16,7 +16,7 @@ from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.diffusion.guidance import Denoiser
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.diffusion.noise import NoiseProcess
-from demo_t2v.diffusion.prepared_unet import PreparedUNet
+from demo_t2v.diffusion.prepared_unet import AvoidableOutOfMemoryError, PreparedUNet
 from demo_t2v.diffusion.sampling import denoising_loop
 from demo_t2v.diffusion.windows import fuse_windows
 
@@ -28,6 +28,7 @@ class CalledPipeline(Protocol):
     _guidance_scale: float | None
     _interrupt: bool
     cuda_graphs: bool
+    spare_memory: int | None
     scheduler: SchedulerMixin
     unet: nn.Module
     content_encoder: nn.Module | None
@@ -92,23 +93,36 @@ class CallState:
         return torch.cat([latents, self.padding], dim=2)
 
     @property
+    def has_used_kernels(self) -> bool:
+        """True if a UNet pass of this call has run with the fused kernels."""
+        return self.denoiser.prepared is not None and self.denoiser.prepared.has_used_kernels
+
+    @property
     def _has_user_callback(self) -> bool:
         return self.callback is not None and not isinstance(self.callback, StepObserver)
 
     @contextmanager
     def _prepare_unet(self, device: torch.device) -> Iterator[None]:
-        """Let the denoiser use CUDA graphs inside the block, if they are enabled."""
-        denoiser = self.denoiser
+        """Let the denoiser keep copies of weights and use CUDA graphs inside the block."""
+        pipeline, denoiser = self.pipeline, self.denoiser
         # A replay would skip the Python code that fills the step cache and collects the maps.
-        if not self.pipeline.cuda_graphs or denoiser.cache or denoiser.attention is not None:
-            yield
-            return
-        passes = len(self.pipeline.scheduler.timesteps) * len(self.windows)
-        denoiser.prepared = PreparedUNet(denoiser.unet, device, passes, self._has_user_callback)
+        can_replay = denoiser.cache is None and denoiser.attention is None
+        denoiser.prepared = prepared = PreparedUNet(
+            denoiser.unet,
+            device,
+            passes=len(pipeline.scheduler.timesteps) * len(self.windows),
+            allows_graphs=pipeline.cuda_graphs and can_replay,
+            may_change=self._has_user_callback,
+            spare_memory=pipeline.spare_memory,
+        )
         try:
             yield
+        except torch.OutOfMemoryError as error:
+            if prepared.holds_memory:
+                raise AvoidableOutOfMemoryError(*error.args) from error
+            raise
         finally:
-            denoiser.prepared.release()
+            prepared.release()
 
     def _iterate_timesteps(self) -> Iterator[Tensor]:
         """Yield the timesteps and update the progress bar, stopping if a callback interrupts."""

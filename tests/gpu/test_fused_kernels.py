@@ -5,21 +5,24 @@ import subprocess
 import sys
 from contextlib import nullcontext
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 import torch
+from diffusers import AutoencoderKL
 from diffusers.models.attention_dispatch import attention_backend
 from diffusers.models.resnet import ResnetBlock2D
 from peft import LoraConfig
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from demo_t2v.call_state import StepObserver
+from demo_t2v.core import compiler
 from demo_t2v.core.precision import disable_tf32
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.models import fused_kernels, ops
 from demo_t2v.models.autoencoder import encode_clips
-from demo_t2v.models.kernel_dispatch import Kernels
+from demo_t2v.models.kernel_dispatch import Kernels, get_active_kernels
 from demo_t2v.models.kernel_self_test import run_self_test
 from demo_t2v.models.unet import DemoUNet
 from helpers.kernel_pipelines import (
@@ -28,6 +31,7 @@ from helpers.kernel_pipelines import (
     TIMELINE,
     add_lora,
     assert_matches_pytorch,
+    generate_videos,
     make_pipeline,
     only_on_gpu,
 )
@@ -131,6 +135,39 @@ def test_kernels_are_the_default_except_for_small_passes_on_fast_gpus(device, se
     assert count_attention(True, positions)
 
 
+@pytest.mark.parametrize("interface", ["pipeline", "runner"])
+@pytest.mark.parametrize(
+    ("videos", "frames", "uses_kernels"), [(1, 4, False), (1, 12, False), (2, 4, True)]
+)
+def test_vae_starts_the_kernels_only_after_the_unet(
+    device, monkeypatch, interface, videos, frames, uses_kernels
+):
+    """The latents of 12 frames are larger than a small pass, but each of their windows is not."""
+    pipe, users, decode = make_pipeline(device), [], AutoencoderKL.decode
+    small_positions = 2 * 4 * pipe.unet.config.sample_size**2
+    monkeypatch.setattr(fused_kernels, "waits_for_small_passes", lambda _: True)
+    monkeypatch.setattr(fused_kernels, "_MAX_SMALL_POSITIONS", small_positions)
+    monkeypatch.setattr(
+        AutoencoderKL, "decode", lambda *args: users.append(get_active_kernels()) or decode(*args)
+    )
+    options = {"num_frames": frames, "window_frames": 4, "num_inference_steps": 1}
+    if interface == "pipeline":
+        pipe(["a car falls"] * videos, **options)
+    else:
+        assert len(generate_videos(pipe, videos, **options)) == videos
+    assert {kernels is not None for kernels in users} == {uses_kernels}
+    assert bool(fused_kernels._tested) == uses_kernels
+
+
+def test_small_video_alone_does_not_start_the_kernels_on_a_fast_gpu(device, monkeypatch):
+    monkeypatch.setattr(fused_kernels, "waits_for_small_passes", lambda _: True)
+    pipe = make_pipeline(device)
+    frames = pipe.decode_latents(latents_of(pipe, num_inference_steps=1))
+    with torch.no_grad():
+        encode_clips(pipe.vae, frames * 255)
+    assert not fused_kernels._tested
+
+
 def test_lora_matches_pytorch(pipe):
     without = latents_of(pipe)
     add_lora(pipe)
@@ -147,7 +184,7 @@ def test_unusual_weights_work(pipe, device, seen, setup):
     else:
         with torch.inference_mode():
             pipe = make_pipeline(device)
-    pipe.enable_cuda_graphs()  # so that the call keeps copies of the weights
+    pipe.enable_cuda_graphs()
     assert_matches_pytorch(pipe, lambda pipe: latents_of(pipe, num_inference_steps=6))
     assert seen["replays"]
 
@@ -233,12 +270,32 @@ def test_call_never_writes_into_a_weight(pipe):
 
 def test_default_says_nothing_without_triton(device, monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, "demo_t2v.kernels", None)
+    monkeypatch.setattr(fused_kernels, "_has_triton", lambda: False)
     pipe = make_pipeline(device)
     frames = latents_of(pipe, output_type="pt")
     assert [kernels.has_failed for kernels in fused_kernels._tested.values()] == [True]
     assert "kernels" not in caplog.text
     pipe.disable_fused_kernels()
     assert torch.equal(latents_of(pipe, output_type="pt"), frames)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="triton-windows finds the headers by itself.")
+@pytest.mark.parametrize("headers", ["missing", "installed", "CPATH"])
+def test_default_checks_the_headers_before_triton_compiles(
+    device, seen, monkeypatch, caplog, tmp_path, headers
+):
+    (tmp_path / "Python.h").touch()
+    include = tmp_path if headers == "installed" else tmp_path / "empty"
+    monkeypatch.setattr(compiler, "sysconfig", SimpleNamespace(get_path=lambda _: include))
+    monkeypatch.setenv("CPATH", str(tmp_path) if headers == "CPATH" else "")
+    monkeypatch.delenv("C_INCLUDE_PATH", raising=False)
+    monkeypatch.setattr(fused_kernels, "_has_triton", lambda: True)
+    monkeypatch.setattr(fused_kernels, "waits_for_small_passes", lambda _: False)
+    pipe = make_pipeline(device)
+    latents_of(pipe, output_type="pt", num_inference_steps=1)
+    lines = [record.getMessage() for record in caplog.records if "kernels" in record.msg]
+    assert (bool(seen), len(lines)) == ((False, 1) if headers == "missing" else (True, 0))
+    assert all("PyTorch's kernels" in line and "python3-dev" in line for line in lines)
 
 
 @pytest.mark.parametrize("fault", ["wrong result", "NaN", "error", "later error"])
@@ -276,14 +333,14 @@ def test_steps_do_not_wait_for_the_gpu(pipe, scheduler):
 
 
 @only_on_gpu
-@pytest.mark.parametrize("fault", ["unusable cache", "no headers"])
+@pytest.mark.parametrize("fault", ["unusable cache", "broken compiler"])
 def test_broken_triton_falls_back_and_names_its_needs(tmp_path, fault):
-    compiler = tmp_path / "cc"
-    compiler.write_text("#!/bin/sh\necho 'fatal error: Python.h: No such file' >&2\nexit 1\n")
-    compiler.chmod(0o755)
-    variables = {"TRITON_CACHE_DIR": str(tmp_path / "cache"), "CC": str(compiler)}
+    script = tmp_path / "cc"
+    script.write_text("#!/bin/sh\nexit 1\n")
+    script.chmod(0o755)
+    variables = {"TRITON_CACHE_DIR": str(tmp_path / "cache"), "CC": str(script)}
     if fault == "unusable cache":
-        variables = {"TRITON_CACHE_DIR": str(compiler / "cache")}
+        variables = {"TRITON_CACHE_DIR": str(script / "cache")}
     program = (
         "import torch; from demo_t2v.models.unet import DemoUNet; torch.set_grad_enabled(False);"
         f"unet = DemoUNet(**{SMALL_UNET}).half().cuda(); unet.fused_kernels = True;"
@@ -292,7 +349,7 @@ def test_broken_triton_falls_back_and_names_its_needs(tmp_path, fault):
     )
     command = [sys.executable, "-c", program]
     done = subprocess.run(command, env=os.environ | variables, capture_output=True, check=True)
-    assert done.stderr.count(b"Python's headers (python3-dev) and a writable TRITON_CACHE_DIR") == 1
+    assert done.stderr.count(b"a C compiler and a writable TRITON_CACHE_DIR") == 1
 
 
 @only_on_gpu

@@ -9,7 +9,10 @@ import torch
 from diffusers import AutoencoderKL
 from peft import LoraConfig
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core import cuda_graphs
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
 from demo_t2v.models import fused_kernels
 from demo_t2v.models.kernel_dispatch import Kernels
 from demo_t2v.models.unet import DemoUNet
@@ -71,6 +74,13 @@ def count_calls(device, monkeypatch):
     count(cuda_graphs, "_capture", "captures")
     count(cuda_graphs._Graph, "replay", "replays")
     return counts
+
+
+def generate_videos(pipe, videos, on_step=None, **options):
+    """Generate one batch as the commands do, and return the frames of each video."""
+    config = InferenceConfig(batch_size=videos, **options)
+    jobs = make_jobs([(str(number), "a car falls") for number in range(videos)], 1, 0, config)
+    return [video.frames for video in Runner(pipe, config).generate_videos(jobs, on_step)]
 
 
 def add_lora(pipe, name="default"):

@@ -1,4 +1,4 @@
-"""The options `fused_kernels` and `cuda_graphs`, and the VRAM that graphs need."""
+"""The options `fused_kernels` and `cuda_graphs`, and the VRAM that graphs and copies get."""
 
 import pytest
 
@@ -9,6 +9,9 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
+
+GIB = 1 << 30
+PLAN = memory.MemoryPlan(16)
 
 
 @pytest.mark.parametrize(
@@ -49,25 +52,41 @@ def test_loaded_model_is_reused_with_another_setting(flat_folder):
     assert pipeline.unet.fused_kernels is False
 
 
-def test_graphs_run_only_if_their_pool_and_copies_fit_next_to_the_plan(flat_folder, monkeypatch):
+@pytest.fixture
+def offer(flat_folder, monkeypatch):
+    """A function that returns what a batch gets on a GPU with `extra` bytes beyond its plan."""
     model = resolve(str(flat_folder))
-    runner = plan_and_load(model, InferenceConfig(cuda_graphs=True))
-    placement, config = runner.placement, runner.config
+    runner = plan_and_load(model, InferenceConfig())
+    placement, pipeline = runner.placement, runner.pipeline
     placement.device = "cuda:0"
-    request, plan = memory.build_batch_spec(model, config, 1), memory.MemoryPlan(16)
-    extra = memory.estimate_graph_memory(placement.components, request, plan)
-    needed = memory.estimate_peak_memory(placement.components, request, plan, "cuda:0") + extra
+    request = memory.build_batch_spec(model, runner.config, 1)
+    peak = memory.estimate_peak_memory(placement.components, request, PLAN, "cuda:0")
 
-    def allows_graphs(free, videos=1, **options):
-        monkeypatch.setattr(memory, "get_usable_memory", lambda _: free)
-        placement.set_cuda_graphs(runner.pipeline, config.model_copy(update=options), videos)
-        return runner.pipeline.cuda_graphs
+    def offer(extra, videos=1, is_decoding=False, offload="none", budget=None, **options):
+        monkeypatch.setattr(memory, "get_usable_memory", lambda _: peak + extra)
+        options["max_memory"] = None if budget is None else peak + budget
+        placement.offloads = [offload]
+        config = runner.config.model_copy(update=options)
+        placement.offer_spare_memory(pipeline, config, videos, is_decoding)
+        return pipeline.cuda_graphs, pipeline.spare_memory
 
-    convolutions = [w for w in runner.pipeline.unet.parameters() if w.shape[2:] == (3, 1, 1)]
-    assert extra > sum(weight.nbytes for weight in convolutions) > 0
-    assert allows_graphs(needed)
-    assert not allows_graphs(needed - 1)
-    assert not allows_graphs(needed, videos=2)
-    assert not allows_graphs(2 * needed, max_memory=needed - 1)
-    placement.offloads, placement.level = ["none", "model"], 1
-    assert not allows_graphs(2 * needed)
+    offer.graph_pool = memory.estimate_graph_memory(placement.components, request, PLAN)
+    return offer
+
+
+def test_copies_get_only_the_memory_that_the_plan_leaves_free(offer):
+    assert offer(GIB) == (False, GIB)
+    assert offer(GIB, budget=100) == (False, 100)
+    assert offer(100, budget=GIB) == (False, 100)
+    assert 0 < offer(GIB, videos=2)[1] < GIB
+    assert 0 < offer(GIB, is_decoding=True)[1] < GIB
+    assert offer(GIB, offload="model")[1] > GIB
+
+
+def test_graphs_run_only_if_their_pool_fits_next_to_the_plan(offer):
+    pool = offer.graph_pool
+    assert offer(pool + 100, cuda_graphs=True) == (True, 100)
+    assert offer(pool - 1, cuda_graphs=True) == (False, pool - 1)
+    assert not offer(pool, videos=2, cuda_graphs=True)[0]
+    assert not offer(GIB, budget=pool - 1, cuda_graphs=True)[0]
+    assert not offer(GIB, offload="model", cuda_graphs=True)[0]

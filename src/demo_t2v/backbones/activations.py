@@ -39,8 +39,6 @@ class ComponentInfo:
     """The number of LoRA parameters, which `parameters` does not include."""
     overflowing_parameters: int = 0
     """The number of parameters that transformers keeps in float32 if the rest is in float16."""
-    copied_parameters: int = 0
-    """The number of a UNet's parameters of which a call with CUDA graphs keeps a copy."""
 
 
 ComponentInfos = Mapping[str, ComponentInfo]

@@ -202,8 +202,16 @@ def _check_build_tools(
             f"{what} requires a {language} compiler, but {' or '.join(names)} could not be "
             f"found. Install one, or set {variable} to the compiler to use."
         )
-    header = Path(sysconfig.get_path("include"), "Python.h")
-    if not header.is_file():
+    if not has_python_headers():
+        header = Path(sysconfig.get_path("include"), "Python.h")
         raise UserError(
             f"{what} requires the Python headers, but {header} does not exist. Install python3-dev."
         )
+
+
+def has_python_headers() -> bool:
+    """Return True if a C compiler finds `Python.h`, also through its search path variables."""
+    folders = [Path(sysconfig.get_path("include"))]
+    for variable in ("CPATH", "C_INCLUDE_PATH"):  # as on clusters, where users install no packages
+        folders += map(Path, filter(None, os.environ.get(variable, "").split(os.pathsep)))
+    return any((folder / "Python.h").is_file() for folder in folders)

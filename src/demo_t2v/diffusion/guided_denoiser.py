@@ -35,7 +35,7 @@ class GuidedDenoiser:
     adjust_guider: Callable[[ContentMotionGuidance], ContentMotionGuidance] | None = None
     """If set, maps `guider` to the guidance of the current step."""
     prepared: PreparedUNet | None = None
-    """If set, runs the UNet passes. It cannot be combined with `attention` or `cache`."""
+    """If set, runs the UNet passes. With `attention` or `cache`, it must not allow graphs."""
 
     def __call__(self, latents: Tensor, timestep: Tensor) -> Tensor:
         noise_level = float(timestep) / self.num_train_timesteps
@@ -95,15 +95,19 @@ class GuidedDenoiser:
             cache=self.cache and self.cache.get_next_pass_cache((conditions, motion_strength)),
             num_conditions=len(conditions),
         )
-        if self.prepared is not None:
-            key = len(conditions), motion_strength
-            prediction = self.prepared.run(lambda *args: forward(*args).sample, *inputs, key=key)
-            return list(prediction.float().chunk(len(conditions)))
-        output = forward(*inputs)
-        if attention is not None:
-            maps = output.mean_eot_attention.chunk(len(conditions))
-            attention.append(maps[conditions.index(PROMPTS)].cpu())
-        return list(output.sample.float().chunk(len(conditions)))
+
+        def predict(*tensors: Tensor) -> Tensor:
+            output = forward(*tensors)
+            if attention is not None:
+                maps = output.mean_eot_attention.chunk(len(conditions))
+                attention.append(maps[conditions.index(PROMPTS)].cpu())
+            return output.sample
+
+        if self.prepared is None:
+            prediction = predict(*inputs)
+        else:
+            prediction = self.prepared.run(predict, *inputs, key=(len(conditions), motion_strength))
+        return list(prediction.float().chunk(len(conditions)))
 
     def _select_embeddings(self, condition: Condition) -> TextEmbeddings:
         """Select the positive or negative embeddings for each encoder."""

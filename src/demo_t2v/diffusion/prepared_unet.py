@@ -1,4 +1,4 @@
-"""What one sampling loop derives from the UNet: CUDA graphs and rearranged copies of weights.
+"""What one sampling loop derives from the UNet: rearranged copies of weights, and CUDA graphs.
 
 Both only save time, so a loop that loses them to another call or a lack of memory keeps its result.
 A graph freezes everything except the values of its inputs and weights. The embeddings are inputs.
@@ -6,19 +6,23 @@ A graph freezes everything except the values of its inputs and weights. The embe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Final
 
 import torch
+from accelerate.hooks import CpuOffload
 from torch import Tensor, nn
 
 from demo_t2v.core import cuda_graphs
+from demo_t2v.core.devices import get_free_memory
 from demo_t2v.core.errors import is_out_of_memory, summarize_error
 from demo_t2v.core.messages import warn_once
 from demo_t2v.models.fused_kernels import find_kernels, is_compiled
 from demo_t2v.models.kernel_dispatch import Kernels, activate_kernels, has_hooks
 from demo_t2v.models.ops import is_attention_backend_chosen
-from demo_t2v.models.weight_copies import WeightCopies, keep_copies
+from demo_t2v.models.weight_copies import WeightCopies, count_copied_bytes, keep_copies
 
 MIN_GRAPH_PASSES: Final = 6
 """The number of UNet passes that repays a capture."""
@@ -32,72 +36,148 @@ _KNOWN_PACKAGES: Final = ("demo_t2v.", "diffusers.", "peft.", "torch.")
 """The packages whose layers do the same work in every pass."""
 
 
+class AvoidableOutOfMemoryError(torch.OutOfMemoryError):
+    """Raised if memory ran out between two passes, while the loop held copies or graphs."""
+
+
+@dataclass(frozen=True)
+class _PassPlan:
+    """How one pass runs. None means PyTorch's kernels, no kept copies and no graph."""
+
+    kernels: Kernels | None
+    copies: WeightCopies | None
+    graphs: cuda_graphs.GraphCache | None
+
+
+@dataclass
 class PreparedUNet:
-    """Runs the UNet passes of one loop, from graphs if that is safe and saves time.
+    """Runs the UNet passes of one loop. Call `release` afterward."""
 
-    Args:
-        unet: The model, which may change only before a call of `inspect_model`.
-        device: The device of the latents.
-        passes: The number of passes in the loop.
-        may_change: Whether a user's callback runs between the passes. A write to `weight.data`
-            cannot be detected, so no copy of a weight is kept in that case.
-    """
+    unet: Any
+    """The model, which may change only before a call of `inspect_model`."""
+    device: torch.device
+    passes: int
+    allows_graphs: bool
+    may_change: bool
+    """Whether a user's callback runs between the passes, and could write to a weight unseen."""
+    spare_memory: int | None
+    """The bytes that the copies may take, or None for the device's free memory."""
 
-    def __init__(self, unet: Any, device: torch.device, passes: int, may_change: bool) -> None:
-        self._unet = unet
-        self._device = device
-        self._is_worthwhile = passes >= MIN_GRAPH_PASSES and cuda_graphs.can_capture(device)
-        self._copies: WeightCopies | None = None if may_change else {}
-        self._graphs: cuda_graphs.GraphCache | None = None
-        self._may_open_graphs = True
-        self._state: list[Any] | None = None
-        self._kernels: Kernels | None = None
+    has_used_kernels: bool = field(default=False, init=False)
+    _copies: WeightCopies = field(default_factory=dict, init=False)
+    _graphs: cuda_graphs.GraphCache | None = field(default=None, init=False)
+    _frozen_state: list[Any] | None = field(default=None, init=False)
+    """The result of `describe_state`, or None if this loop runs without graphs."""
+    _is_released: bool = field(default=False, init=False)
+
+    def __post_init__(self) -> None:
         self.inspect_model()
+
+    @property
+    def holds_memory(self) -> bool:
+        """True if `release` would free copies or graphs."""
+        return bool(self._copies) or self._graphs is not None
 
     def inspect_model(self) -> None:
         """Drop the graphs if the model has changed since the last inspection."""
-        state = describe_state(self._unet, self._device) if self._is_worthwhile else None
-        if state == self._state:
+        wants_graphs = self.allows_graphs and self.passes >= MIN_GRAPH_PASSES
+        if not (wants_graphs and cuda_graphs.can_capture(self.device)):
             return
-        self._state = state
-        if self._graphs is not None:
+        state = describe_state(self.unet, self.device)
+        if state != self._frozen_state and self._graphs is not None:
             self._graphs.clear()
-        if state is not None:
-            self._kernels = find_kernels(self._unet, self._device, self._unet.dtype)
+        self._frozen_state = state
 
     def run(self, predict: Callable[..., Tensor], *inputs: Tensor, key: Hashable) -> Tensor:
         """Return `predict(*inputs)`, whose first input is the batch of latents (B, C, F, h, w).
 
-        `key` identifies everything else that the result depends on, apart from the model.
+        `key` identifies everything else that the result depends on, apart from the model. If the
+        copies or graphs make the pass fail, it is repeated without them.
         """
-        suits_graph = self._state is not None and inputs[0][:, 0].numel() <= MAX_GRAPH_POSITIONS
-        if suits_graph and self._may_open_graphs:
-            self._may_open_graphs = False
-            self._graphs = cuda_graphs.GraphCache.open(self._device)
-        # The kernels do not depend on whether this call got the graphs, and so neither do results.
-        with activate_kernels(self._kernels if suits_graph else None):
-            if self._graphs is None:
-                return predict(*inputs)
-            try:
-                if not suits_graph:
-                    return predict(*inputs)
-                with keep_copies(self._copies):
-                    return self._graphs.run(predict, *inputs, key=key)
-            except cuda_graphs.CaptureError:
+        plan = self._plan_pass(inputs[0])
+        try:
+            return self._run_pass(plan, predict, inputs, key)
+        except cuda_graphs.CaptureError:
+            raise
+        except RuntimeError as error:
+            if is_out_of_memory(error) and self.holds_memory:
+                warning = None
+            elif plan.graphs is not None:
+                warning = f"Continuing without CUDA graphs ({summarize_error(error)})."
+            else:
                 raise
-            except RuntimeError as error:
-                problem = None if is_out_of_memory(error) else summarize_error(error)
-            self.release()  # after the handler, whose traceback holds the pass's tensors
-            prediction = predict(*inputs)
-        if problem is not None:
-            warn_once(f"Continuing without CUDA graphs ({problem}).")
+        self.release()  # after the handler, whose traceback holds the pass's tensors
+        prediction = self._run_pass(self._plan_pass(inputs[0]), predict, inputs, key)
+        if warning:  # only now, because the second attempt shows that the graph was at fault
+            warn_once(warning)
         return prediction
 
     def release(self) -> None:
         """Free the graphs and the copies. Later passes run without them."""
-        graphs, self._graphs, self._copies = self._graphs, None, None
-        if graphs is not None:
-            graphs.close()
+        self._is_released = True
+        graphs, self._graphs = self._graphs, None
+        try:
+            if graphs is not None:
+                graphs.close()
+        finally:
+            self._copies.clear()  # after the graphs, whose last replay may still read them
+
+    def _plan_pass(self, latents: Tensor) -> _PassPlan:
+        """Decide whether a pass uses the kernels, the copies and a graph."""
+        positions = latents[:, 0].numel()
+        suits_graph = self._frozen_state is not None and positions <= MAX_GRAPH_POSITIONS
+        # The kernels do not depend on whether this call got the graphs, and so neither do results.
+        kernels = find_kernels(
+            self.unet, self.device, latents.dtype, None if suits_graph else positions
+        )
+        if self._is_released:
+            return _PassPlan(kernels, None, None)
+        # Only the kernels need the weights in another layout.
+        keeps_copies = kernels is not None and self._can_keep_copies
+        if suits_graph and self._graphs is None:
+            self._graphs = cuda_graphs.GraphCache.open(self.device)
+        return _PassPlan(
+            kernels, self._copies if keeps_copies else None, self._graphs if suits_graph else None
+        )
+
+    def _run_pass(
+        self,
+        plan: _PassPlan,
+        predict: Callable[..., Tensor],
+        inputs: Sequence[Tensor],
+        key: Hashable,
+    ) -> Tensor:
+        self.has_used_kernels |= plan.kernels is not None
+        with activate_kernels(plan.kernels), keep_copies(plan.copies):
+            if plan.graphs is None:
+                return predict(*inputs)
+            return plan.graphs.run(predict, *inputs, key=key)
+
+    @cached_property
+    def _can_keep_copies(self) -> bool:
+        """True if the copies would be reused, cannot go stale, and fit."""
+        if self.passes < 2 or self.may_change or not runs_only_known_code(self.unet):
+            return False
+        spare = self.spare_memory
+        if spare is None:
+            offloaded = (w.nbytes for w in self.unet.parameters() if w.device != self.device)
+            spare = get_free_memory(self.device) - sum(offloaded)
+        return count_copied_bytes(self.unet) <= spare
+
+
+def runs_only_known_code(unet: nn.Module) -> bool:
+    """Return False if a hook or a layer of the user's could move or change weights in a pass.
+
+    Model offloading is exempt, because it only moves the whole UNet before the first pass.
+    """
+    for module in unet.modules():
+        if not type(module).__module__.startswith(_KNOWN_PACKAGES):
+            return False
+        if module._forward_hooks or module._forward_pre_hooks:
+            return False
+        if has_hooks(module) and not isinstance(vars(module).get("_hf_hook"), CpuOffload):
+            return False
+    return True
 
 
 def describe_state(unet: Any, device: torch.device) -> list[Any] | None:
@@ -108,11 +188,12 @@ def describe_state(unet: Any, device: torch.device) -> list[Any] | None:
     """
     if is_compiled(unet) or is_attention_backend_chosen() or torch.is_autocast_enabled(device.type):
         return None
+    if has_hooks(unet) or not runs_only_known_code(unet):
+        return None
     state: list[Any] = [unet.fused_kernels]
     for module in unet.modules():
         attributes = vars(module)
-        is_known = type(module).__module__.startswith(_KNOWN_PACKAGES)
-        if not is_known or has_hooks(module) or attributes.get("backend"):
+        if attributes.get("backend"):
             return None
         if module.training and isinstance(module, nn.Dropout) and module.p:
             return None

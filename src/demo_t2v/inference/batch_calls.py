@@ -75,6 +75,8 @@ class DenoisedBatch:
     """The motion attention maps of shape (B, T, F, h, w), if requested."""
     audio: Sequence[Audio] = ()
     """The audio track of each video, if the model generates audio."""
+    has_used_kernels: bool = False
+    """Whether the UNet ran with the fused kernels. By default, decoding does the same."""
 
 
 def denoise_batch(
@@ -93,14 +95,14 @@ def denoise_batch(
     height, width = jobs[0].size or (config.height, config.width)
     requested = config.num_inference_steps
     counted = 0
-    is_denoised = False
+    is_denoised = has_used_kernels = False
     started = time.monotonic()
     inputs = get_callback_tensor_names(pipeline) if on_step else ["latents"]
 
     def after_step(
         pipeline: VideoPipeline, step: int, _timestep: Any, tensors: dict[str, Any]
     ) -> dict[str, Any]:
-        nonlocal counted, is_denoised
+        nonlocal counted, is_denoised, has_used_kernels
         total = len(pipeline.scheduler.timesteps)
         if on_progress:
             new = len(jobs) * ((step + 1) * requested // total - step * requested // total)
@@ -110,6 +112,7 @@ def denoise_batch(
             latents = tensors["latents"]
             on_step(StepState(step + 1, total, latents, tensors.get("clean", latents)))
         is_denoised = step + 1 == total
+        has_used_kernels = get_calls(pipeline).has_used_kernels()
         return tensors
 
     try:
@@ -155,7 +158,7 @@ def denoise_batch(
     seconds = time.monotonic() - started
     attention = getattr(output, "attention", None)
     audio = get_calls(pipeline).get_audio(output)
-    return DenoisedBatch(jobs, output.frames, seconds, attention, audio)
+    return DenoisedBatch(jobs, output.frames, seconds, attention, audio, has_used_kernels)
 
 
 @torch.no_grad()  # grad mode is per thread, and decoding runs in a worker thread

@@ -82,9 +82,10 @@ class DemoCalls:
         models = self.pipeline.unet, self.pipeline.vae
         set_fused_kernels(models, config.fused_kernels if is_possible else False)
 
-    def allow_cuda_graphs(self, is_allowed: bool) -> None:
-        """Let the next calls use CUDA graphs. The pipeline decides whether a pass suits them."""
-        self.pipeline.cuda_graphs = is_allowed
+    def has_used_kernels(self) -> bool:
+        """Return True if the UNet has run with the fused kernels in the running call."""
+        call = self.pipeline.call_state
+        return call is not None and call.has_used_kernels
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Raise ConfigError if the scheduler or step cache does not support the step count."""
@@ -146,8 +147,9 @@ class BackboneCalls:
     def configure_kernels(self, config: InferenceConfig) -> None:
         """Do nothing, because these models have no fused kernels."""
 
-    def allow_cuda_graphs(self, is_allowed: bool) -> None:
-        """Do nothing, because these models use no CUDA graphs."""
+    def has_used_kernels(self) -> bool:
+        """Return False, because these models have no fused kernels."""
+        return False
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Warn if the steps do not suit the LoRAs or a distilled model."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import torch
 from diffusers import AutoencoderKL
 from einops import rearrange
@@ -11,6 +13,9 @@ from demo_t2v.core.pixel_range import check_pixel_range
 from demo_t2v.models.fused_kernels import use_kernels
 from demo_t2v.models.resnet import use_fused_layers
 from demo_t2v.models.upsampling import use_subpixel_convs
+
+_PIXELS_PER_POSITION: Final = 8 * 8
+"""The pixels of one latent position in the official VAE, by which `use_kernels` judges a size."""
 
 
 def prepare_vae(vae: AutoencoderKL | None) -> None:
@@ -48,7 +53,7 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
     Frames are encoded in batches of size `chunk`, or all at once if `chunk` is None.
     """
     pixels = to_pixels(frames).to(vae.dtype)
-    with use_kernels(vae, pixels) as pixels:
+    with use_kernels(vae, pixels, pixels[:, 0].numel() // _PIXELS_PER_POSITION) as pixels:
         chunks = torch.split(pixels, chunk or len(pixels))
         parts = [vae.encode(part).latent_dist.mean for part in chunks]
     means: Tensor = torch.cat(parts).float() * vae.config.scaling_factor
@@ -68,7 +73,7 @@ def encode_posterior(vae: AutoencoderKL, clips: Tensor) -> tuple[Tensor, Tensor]
     Both are scaled float32 tensors of shape (B, C, F, h, w).
     """
     pixels = to_pixels(rearrange(clips, "b f h w c -> (b f) h w c")).to(vae.dtype)
-    with use_kernels(vae, pixels) as pixels:
+    with use_kernels(vae, pixels, pixels[:, 0].numel() // _PIXELS_PER_POSITION) as pixels:
         posterior = vae.encode(pixels).latent_dist
     mean, std = (
         rearrange(
@@ -92,7 +97,7 @@ def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) 
     flat = rearrange(latents, "b c f h w -> (b f) c h w") / vae.config.scaling_factor
     if flat.device.type == "cpu":  # CPU convolutions are fastest in channels-last format
         flat = flat.contiguous(memory_format=torch.channels_last)
-    with use_kernels(vae, flat.to(vae.dtype)) as flat:
+    with use_kernels(vae, flat.to(vae.dtype), flat[:, 0].numel()) as flat:
         decoded = [vae.decode(part).sample for part in torch.split(flat, chunk or len(flat))]
     video = rearrange(torch.cat(decoded), "(b f) c h w -> b f h w c", b=len(latents))
     return (video.float() / 2 + 0.5).clamp(0, 1)

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips, repeat_batch
 from demo_t2v.models.device_layers import FrameConv
 from demo_t2v.models.kernel_dispatch import Kernels, activate_kernels
-from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve_before_bias
+from demo_t2v.models.ops import GroupNorm, add_with_bias, convolve, convolve_before_bias
 from demo_t2v.models.resnet import ResnetBlock
 from demo_t2v.models.upsampling import Upsample
 
@@ -150,6 +150,17 @@ class Block(nn.Module):
         return x, eot_map
 
 
+class Downsample(Downsample2D):  # type: ignore[misc]
+    """A 3x3 convolution with a stride of 2."""
+
+    def __init__(self, channels: int) -> None:
+        super().__init__(channels, use_conv=True, name="op")
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Downsample x from (N, C, H, W) to (N, C, H/2, W/2)."""
+        return convolve(self.conv, x)
+
+
 class DownBlock(Block):
     """A UNet encoder block. Every block except the last ends with a downsampler."""
 
@@ -162,9 +173,7 @@ class DownBlock(Block):
     ) -> None:
         super().__init__(channels, sizes, attention)
         if downsample:
-            self.downsamplers = nn.ModuleList(
-                [Downsample2D(channels[-1][1], use_conv=True, name="op")]
-            )
+            self.downsamplers = nn.ModuleList([Downsample(channels[-1][1])])
 
     def forward(self, x: Tensor, run: ForwardContext) -> list[Tensor]:
         """Return the outputs of every layer and the downsampler, for use as skip connections."""

@@ -9,12 +9,16 @@ import logging
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
+from importlib.util import find_spec
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from demo_t2v.core.compiler import has_python_headers
+from demo_t2v.core.operating_system import TRITON_NEEDS_COMPILER
 from demo_t2v.models.kernel_dispatch import Kernels, get_active_kernels
 from demo_t2v.models.kernel_self_test import run_self_test
 
@@ -28,8 +32,10 @@ launched it, such as one guided video of 16x32x32. Triton's launches would then 
 """
 _FAST_GENERATIONS: Final = (9, 10)
 """The major compute capabilities of those GPUs: Hopper and the data center's Blackwell."""
+_NO_HEADERS: Final = "Python.h is missing"
 
 _tested: Final[dict[tuple[torch.device, torch.dtype, bool], Kernels]] = {}
+_unet_choice: Final[ContextVar[bool | None]] = ContextVar("unet_choice", default=None)
 _lock: Final = threading.Lock()
 _log = logging.getLogger(__name__)
 
@@ -46,7 +52,7 @@ def find_kernels(
 ) -> Kernels | None:
     """Return the kernels with which a UNet or a VAE would run now, or None for PyTorch's.
 
-    `positions` is the number of latent positions in a UNet pass that runs without a CUDA graph.
+    `positions` is the number of latent positions in a pass that runs without a CUDA graph.
     """
     choice = getattr(model, "fused_kernels", False)
     if torch.compiler.is_compiling() or choice is False:
@@ -64,29 +70,65 @@ def find_kernels(
         return None
     if any(width % _WIDTH_MULTIPLE for width in model.config.block_out_channels):
         return None
-    is_small = positions is not None and positions <= _MAX_SMALL_POSITIONS
-    if choice is None and is_small and waits_for_small_passes(device):
+    if choice is None and not _is_worthwhile(device, positions):
         return None
     key = device, dtype, has_gradients
     with _lock:
         if key not in _tested:
-            _tested[key] = run_self_test(Kernels(*key))
+            _tested[key] = _start_kernels(Kernels(*key))
     kernels = _tested[key]
     if kernels.failure is None:
         return kernels
-    if choice:
+    if choice or _has_triton():
         _warn_about_failure(device, kernels.failure)
     return None
 
 
+@contextmanager
+def follow_unet(has_used_kernels: bool) -> Iterator[None]:
+    """Make the VAE's default that of the UNet whose latents it decodes, in this thread and block.
+
+    The VAE runs too briefly to repay Triton's start-up by itself.
+    """
+    token = _unet_choice.set(has_used_kernels)
+    try:
+        yield
+    finally:
+        _unet_choice.reset(token)
+
+
+def _is_worthwhile(device: torch.device, positions: int | None) -> bool:
+    """Return True if a model whose user has made no choice should use the kernels."""
+    if (unet_choice := _unet_choice.get()) is not None:
+        return unet_choice
+    is_small = positions is not None and positions <= _MAX_SMALL_POSITIONS
+    return not (is_small and waits_for_small_passes(device))
+
+
+def _start_kernels(kernels: Kernels) -> Kernels:
+    """Run the self-test, unless Triton's compiler would only print an error about the headers."""
+    if _has_triton() and TRITON_NEEDS_COMPILER and not has_python_headers():
+        kernels.failure = _NO_HEADERS
+        return kernels
+    return run_self_test(kernels)
+
+
+@cache
+def _has_triton() -> bool:
+    return find_spec("triton") is not None
+
+
 @cache
 def _warn_about_failure(device: torch.device, reason: str) -> None:
+    if reason == _NO_HEADERS:
+        advice = "Install Python's headers (python3-dev) to use them."
+    else:
+        advice = "They need Triton, a C compiler and a writable TRITON_CACHE_DIR."
     _log.warning(
-        "Continuing with PyTorch's kernels, because the fused kernels cannot run on %s (%s). They "
-        "need Triton, a C compiler, Python's headers (python3-dev) and a writable "
-        "TRITON_CACHE_DIR.",
+        "Continuing with PyTorch's kernels, because the fused kernels cannot run on %s (%s). %s",
         device,
         reason.removesuffix("."),
+        advice,
     )
 
 
@@ -103,13 +145,15 @@ def is_supported(device: torch.device, dtype: torch.dtype) -> bool:
 
 
 @contextmanager
-def use_kernels(model: Any, x: Tensor, positions: int | None = None) -> Iterator[Tensor]:
+def use_kernels(model: Any, x: Tensor, positions: int) -> Iterator[Tensor]:
     """Activate the kernels for `model` if possible, and yield x (N, C, H, W) in their layout.
 
     All layers preserve the channels-last format, which turns their reshapes into views. Without the
     kernels, a GPU's group norm would make a contiguous copy, so x stays as it is.
     """
-    kernels = get_active_kernels() or find_kernels(model, x.device, x.dtype, positions)
+    kernels = get_active_kernels()
+    if kernels is None or kernels.device != x.device:  # a hook may have moved the input
+        kernels = find_kernels(model, x.device, x.dtype, positions)
     if kernels is None:
         yield x
     else:

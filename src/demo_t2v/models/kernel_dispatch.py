@@ -18,7 +18,8 @@ from demo_t2v.core.errors import KernelError, is_out_of_memory, summarize_error
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_PLAIN_TYPES: Final = (Tensor, nn.Parameter)
+PLAIN_TENSORS: Final[set[type]] = {Tensor, nn.Parameter}
+"""The tensor types that are neither sharded nor quantized. The simulated GPU adds its own."""
 
 
 @dataclass
@@ -53,7 +54,7 @@ class Kernels:
     def can_read(self, tensor: Tensor) -> bool:
         """Return False for a tensor that is offloaded, sharded, quantized or of another dtype."""
         return (
-            type(tensor) in _PLAIN_TYPES
+            type(tensor) in PLAIN_TENSORS
             and tensor.dtype in (self.dtype, torch.float32, torch.int64)
             and tensor.device == self.device
             and tensor.numel() > 0

@@ -19,10 +19,10 @@ from torch.nn import functional as F
 
 from demo_t2v.models import ops
 from demo_t2v.models.device_layers import FrameConv, Linear, SpatialConv
-from demo_t2v.models.kernel_dispatch import has_hooks
+from demo_t2v.models.kernel_dispatch import PLAIN_TENSORS, has_hooks
+from demo_t2v.models.weight_copies import reorder_weight
 
 _PLAIN_LAYERS: Final = frozenset({nn.Linear, Linear, nn.Conv2d, SpatialConv, FrameConv})
-_PLAIN_TENSORS: Final = (nn.Parameter, Tensor)
 
 _Lora = tuple[Tensor, Tensor, float]
 """The matrices A (down) and B (up), and the scale."""
@@ -136,7 +136,7 @@ def _is_trainable(layer: Any) -> bool:
 
 def _is_plain(layer: nn.Module) -> bool:
     """Return False for a layer that is quantized, or that offloading or sharding has to see run."""
-    has_plain_weight = type(layer._parameters.get("weight")) in _PLAIN_TENSORS
+    has_plain_weight = type(layer._parameters.get("weight")) in PLAIN_TENSORS
     is_plain = type(layer) in _PLAIN_LAYERS and vars(layer).get("padding_mode", "zeros") == "zeros"
     return has_plain_weight and is_plain and not _is_hooked(layer)
 
@@ -231,8 +231,7 @@ def _add_conv_update(
     y: Tensor, x: Tensor, down: Tensor, up: Tensor, scale: float, base: Any
 ) -> tuple[Tensor, ...]:
     """Add the update to the channels-last y, and return the tensors that its gradients need."""
-    down = down[..., 0] if down.ndim == 5 else down
-    down = down.to(x.dtype, memory_format=torch.channels_last)
+    down = reorder_weight(down, x.dtype)
     up = _cast(up, x.dtype).flatten(1)
     low = _as_rows(F.conv2d(x, down, None, base.stride[:2], base.padding[:2]))
     _as_rows(y).addmm_(low, up.t(), alpha=scale)

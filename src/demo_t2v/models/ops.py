@@ -6,7 +6,6 @@ Each function is the plain PyTorch form, which is the reference. While the kerne
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 import torch
@@ -20,7 +19,7 @@ from demo_t2v.models.device_layers import (
     scaled_dot_product_attention,
 )
 from demo_t2v.models.kernel_dispatch import get_active_kernels, has_hooks, has_kernel
-from demo_t2v.models.weight_copies import get_copy
+from demo_t2v.models.weight_copies import reorder_weight
 
 _PLAIN_CONVS: Final = (nn.Conv2d, SpatialConv, FrameConv)
 _1X1: Final = ((1, 1), (1, 1), (0, 0), 1)
@@ -117,9 +116,7 @@ def convolve_before_bias(conv: Any, x: Tensor) -> tuple[Tensor, Tensor | None]:
     if not _is_plain_conv(conv):
         has_own = get_active_kernels() and hasattr(conv, "convolve_before_bias")  # with a LoRA
         return conv.convolve_before_bias(x) if has_own else (conv(x), None)
-    weight = conv.weight.squeeze(-1) if isinstance(conv, FrameConv) else conv.weight
-    # cuDNN needs the weight in the layout of the activations.
-    weight = get_copy(conv, partial(weight.contiguous, memory_format=torch.channels_last))
+    weight = reorder_weight(conv.weight)
     y = F.conv2d(x, weight, None, conv.stride[:2], conv.padding[:2], conv.dilation[:2], conv.groups)
     return y, conv.bias
 

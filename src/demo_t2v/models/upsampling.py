@@ -17,6 +17,7 @@ from torch.nn import functional as F
 
 from demo_t2v.models.kernel_dispatch import get_active_kernels
 from demo_t2v.models.ops import convolve
+from demo_t2v.models.weight_copies import reorder_weight
 
 
 class SubpixelConv(nn.Conv2d):
@@ -37,7 +38,7 @@ class SubpixelConv(nn.Conv2d):
         padded = F.pad(x, (1, 1, 1, 1))
         # Along each axis, the taps (a, b, c) become (a, a + b, b + c, c). The even outputs use the
         # even ones of these sums, and the odd outputs the odd ones.
-        sums = self.weight.contiguous(memory_format=torch.channels_last)
+        sums = reorder_weight(self.weight)
         sums = F.avg_pool2d(sums, 2, stride=1, padding=1, divisor_override=1)
         output = None
         for row, column in product((0, 1), repeat=2):
