@@ -212,7 +212,7 @@ def test_labels_may_differ_in_their_base_steps_and_data(work):  # noqa: ARG001
         change("a1")
     notes = describe("a0 a1")
     assert re.search(r"For a1: 1 step; base \S+ \(hash 01234567\); train_dataset clips", notes)
-    assert "Only the clips of a0 can be the references" in notes
+    assert "now in the dataset of a0, which favors" in notes
     assert "/home" not in notes
 
 

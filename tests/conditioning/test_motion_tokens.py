@@ -19,6 +19,7 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.conditioning.blend import Blend, parse_blend
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import MotionTokenError, VideoError
+from demo_t2v.data.clips.table_clips import TableClip
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
@@ -333,7 +334,7 @@ def test_an_interrupted_run_resumes(clip: Path, model: Path, tmp_path: Path) -> 
     config = MotionTokenTrainConfig(log_dir=tmp_path / "runs", name="hop", **steps)
 
     def learn(out: str) -> Iterator[dict[str, float]]:
-        return learn_motion_token(config, resolve(str(model)), [clip], tmp_path / out)
+        return learn_motion_token(config, resolve(str(model)), [TableClip(clip)], tmp_path / out)
 
     assert len(list(learn("whole"))) == 2
     assert list((tmp_path / "runs").iterdir()) == []

@@ -541,9 +541,10 @@ def test_learn_motion_accepts_a_dataset_folder(tmp_path: Path) -> None:
     table = "file,content,motion\na.mp4,a dog,runs\nb,a dog,runs fast"
     build(tmp_path, "a.mp4 a.png b/0.png b/1.png", {"a.csv": table})
     clips = [tmp_path / "a.mp4", tmp_path / "b"]
-    assert resolve_motion_clips([tmp_path], None) == (clips, "a dog")
-    assert resolve_motion_clips([tmp_path], "a cat") == (clips, "a cat")
-    assert resolve_motion_clips(clips, None) == (clips, None)
+    whole = [(clip, None) for clip in clips]
+    assert resolve_motion_clips([tmp_path], None) == (whole, "a dog")
+    assert resolve_motion_clips([tmp_path], "a cat") == (whole, "a cat")
+    assert resolve_motion_clips(clips, None) == (whole, None)
 
 
 def test_shards_keep_caption_lists_and_motion_captions(tmp_path: Path) -> None:

@@ -8,9 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.video import read_video, write_video
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.benchmark_run import BenchmarkRun
+from demo_t2v.evaluation.real_videos import RealVideos
 from demo_t2v.evaluation.video_selection import CopyFinder, LabeledFolder, select_videos
 from demo_t2v.evaluation.videos import list_videos
 from helpers.recorded_videos import record, write_folder
@@ -29,7 +31,7 @@ def _workspace(tmp_path, monkeypatch):
 def select(folder, real=None, prompts=None):
     """Return the names of the generated and of the real videos."""
     labeled = LabeledFolder("", Path(folder), prompts=prompts and Path(prompts))
-    (found,) = select_videos([labeled], real and Path(real))
+    (found,) = select_videos([labeled], real and RealVideos(ClipTable(Path(real))))
     return tuple(" ".join(video.name for video in side) for side in (found.videos, found.real))
 
 

@@ -11,6 +11,7 @@ from PIL import Image
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.data.clips.decoded import decode_videos
+from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import motion_references, run_clips
@@ -19,10 +20,16 @@ from demo_t2v.evaluation.extractors.video_encoders import I3D
 from demo_t2v.evaluation.folder_scores import FolderScorer, LabeledFolder, score_folders
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics import AMONG_REFERENCES, MOTION_SIMILARITY
-from demo_t2v.evaluation.motion_references import CHANGED_RUN_CLIPS, RUN_CLIPS, MotionReferences
+from demo_t2v.evaluation.motion_references import (
+    CHANGED_RUN_CLIPS,
+    CHANGED_RUN_ROWS,
+    RUN_CLIPS,
+    MotionReferences,
+)
+from demo_t2v.evaluation.real_videos import RealVideos
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import read_results, save_results
-from demo_t2v.evaluation.run_clips import describe_real_folder, find_run_references
+from demo_t2v.evaluation.run_clips import find_run_references, match_training_folder
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 from demo_t2v.training.config_record import ConfigRecord
 from demo_t2v.training.tasks import make_task
@@ -345,19 +352,59 @@ def test_moved_run_uses_a_folder_only_if_it_has_the_trained_clips(tmp_path, flat
     changed = find_run_references(RunFolder(Path("run")))
     assert len(changed.clips) == 1
     assert CHANGED_RUN_CLIPS in measure([source(slide())], changed).figure.notes
-    assert describe_real_folder(RunFolder(Path("run")), tmp_path / "clips") == CHANGED_RUN_CLIPS
-    assert describe_real_folder(RunFolder(Path("run")), tmp_path) == ""
+    for real, note in ((tmp_path / "clips", CHANGED_RUN_CLIPS), (tmp_path, "")):
+        assert match_training_folder(RunFolder(Path("run")), ClipTable(real))[1] == note
+
+
+TURNS = "file_name,caption,start,end\n0.mp4,a car,0,1\n0.mp4,a car,1,2\n"
+
+
+def record_turns(table=TURNS, **dataset):
+    """Record a run on a video that moves right for 2 s, and then left."""
+    Path("clips").mkdir()
+    write_video(turn(slide(1, 25))[8:], Path("clips/0.mp4"), 8)
+    Path("clips/metadata.csv").write_text(table)
+    return record_run(FOLDER | dataset)
+
+
+@pytest.mark.parametrize(
+    ("table", "note"),
+    [
+        (TURNS.replace("1,2", "1.0,0:02"), RUN_CLIPS),
+        (TURNS.replace("1,2", "3,4"), CHANGED_RUN_ROWS),
+        ("file_name,caption\n0.mp4,a car\n0.mp4,a car\n", CHANGED_RUN_ROWS),
+        (TURNS.replace("start,end", "x,y"), CHANGED_RUN_ROWS),
+    ],
+    ids=["respelled", "moved", "removed", "renamed"],
+)
+def test_ranges_that_were_edited_after_training_get_a_note(table, note):
+    folder = record_turns()
+    Path("clips/metadata.csv").write_text(table)
+    assert note in measure([source(slide())], find_run_references(folder)).figure.notes
+    assert match_training_folder(folder, ClipTable(Path("clips")))[1] == note
+
+
+def test_training_folder_is_read_with_the_runs_columns_unless_the_command_names_others():
+    folder = record_turns(TURNS.replace("start,end", "x,y"), time_columns="x,y:s")
+    for option, note, count in ((None, RUN_CLIPS, 2), ("none", CHANGED_RUN_ROWS, 1)):
+        table, found = match_training_folder(folder, ClipTable(Path("clips"), option))
+        real = RealVideos(table)
+        assert (found, len(real.select_clips(real.videos))) == (note, count)
+        references = find_run_references(folder, option)
+        assert note in measure([source(slide())], references).figure.notes
 
 
 def test_stored_scores_get_the_current_origin_of_their_references():
     write_clips("clips", slide())
     write_clips("videos", slide(seed=1))
-    for origin in ("", RUN_CLIPS, CHANGED_RUN_CLIPS, ""):
-        scorer = FolderScorer(FeatureExtractorConfig(), real=Path("clips"), real_origin=origin)
+    for origin in ("", RUN_CLIPS, CHANGED_RUN_CLIPS, CHANGED_RUN_ROWS, ""):
+        real = RealVideos(ClipTable(Path("clips")))
+        scorer = FolderScorer(FeatureExtractorConfig(), real=real, real_origin=origin)
         score_folders([LabeledFolder("videos", Path("videos"))], Path("out"), scorer)
         report = Path("out/report.md").read_text("utf-8")
         assert ("own" in report.replace("own measure", "").split()) == bool(origin)
-        assert ("changed since training" in report) == (origin == CHANGED_RUN_CLIPS)
+        for note in (CHANGED_RUN_CLIPS, CHANGED_RUN_ROWS):
+            assert (note in report) == (origin == note)
     assert not Path("out/.changed").exists()
 
 

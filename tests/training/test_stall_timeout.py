@@ -189,7 +189,7 @@ def test_official_config_accepts_the_key(tmp_path, monkeypatch):
 
 
 def test_interrupted_motion_token_run_of_0_20_keeps_its_name(tmp_path, monkeypatch):
-    reader = "demo_t2v.training.motion_tokens.read_evenly_spaced_frames"
+    reader = "demo_t2v.training.motion_tokens.read_motion_clip"
     monkeypatch.setattr(reader, lambda *_: memoryview(b""))  # the clip adds nothing to the hash
     (tmp_path / "95a79b275bc7b6e4").mkdir()
     config = MotionTokenTrainConfig(name="hop", log_dir=tmp_path)

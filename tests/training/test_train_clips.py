@@ -14,6 +14,7 @@ from safetensors import safe_open
 
 from demo_t2v.config import load
 from demo_t2v.core.run_folder import LORA_WEIGHTS
+from demo_t2v.data.clips.table_clips import TableClip
 from demo_t2v.data.video import write_video
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.built_in import BUILT_IN
@@ -331,10 +332,10 @@ def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
     config = MotionTokenTrainConfig(
         name="hop", log_dir=tmp_path / "runs", num_steps=2, batch_size=1
     )
-    assert not has_interrupted_run(config, model, [clip])
-    for _ in learn_motion_token(config, model, [clip], out):
-        assert has_interrupted_run(config, model, [clip])
-        assert not has_interrupted_run(config, resolve("sprites"), [clip])
+    assert not has_interrupted_run(config, model, [TableClip(clip)])
+    for _ in learn_motion_token(config, model, [TableClip(clip)], out):
+        assert has_interrupted_run(config, model, [TableClip(clip)])
+        assert not has_interrupted_run(config, resolve("sprites"), [TableClip(clip)])
     assert find_built_in_base(out) == "tiny"
 
 

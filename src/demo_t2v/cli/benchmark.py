@@ -10,7 +10,13 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperGroup
 
-from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit_options
+from demo_t2v.cli.options import (
+    Overwrite,
+    TimeColumnsOption,
+    add_config_options,
+    collect_explicit_options,
+    drop_none,
+)
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.tables import print_tables
@@ -80,6 +86,7 @@ def protocol(
         ),
     ] = None,
     overwrite: Overwrite = False,
+    time_columns: TimeColumnsOption = None,
     **options: Any,
 ) -> None:
     """Run a benchmark: generate any missing videos, then compute the metrics.
@@ -89,6 +96,7 @@ def protocol(
     file = find_benchmark_config(source)
     benchmark_overrides, generation = split_overrides(overrides or [])
     keys, flags = OVERRIDABLE, collect_explicit_options(options, _OPTIONS)
+    flags |= drop_none(time_columns=time_columns)
     settings = load_benchmark_config(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )

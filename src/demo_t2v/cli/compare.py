@@ -13,12 +13,12 @@ import typer
 
 from demo_t2v.cli.compare_results import make_scorer, write_results
 from demo_t2v.cli.flag_names import normalize_flag
-from demo_t2v.cli.options import ConfigFile, Overwrite, add_config_options
+from demo_t2v.cli.options import ConfigFile, Overwrite, TimeColumnsOption, add_config_options
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.reporting import show_progress
 from demo_t2v.cli.scoring import (
     METRIC_OPTIONS,
-    RealVideos,
+    RealFolder,
     Resolution,
     pop_metric_options,
 )
@@ -96,7 +96,8 @@ def compare(
     ] = None,
     config: ConfigFile = None,
     overwrite: Overwrite = False,
-    real: RealVideos = None,
+    real: RealFolder = None,
+    time_columns: TimeColumnsOption = None,
     resolution: Resolution = None,
     **options: Any,
 ) -> None:
@@ -107,6 +108,11 @@ def compare(
     """
     if get_world_size() > 1:
         raise UserError("`compare` runs in one process. To use several GPUs, pass --engine ray.")
+    if time_columns and not (real or run):
+        raise ConfigError(
+            "--time-columns selects the reference clips. Pass their folder with --real, or remove "
+            "--time-columns."
+        )
     networks = pop_metric_options(options)
     axes, experts = [_parse_axis(text) for text in vary or []], []
     varies_lora = any(axis.key == "lora" for axis in axes)  # this replaces a config file's LoRA
@@ -129,7 +135,9 @@ def compare(
             stack.enter_context(_use_folder(folder, [column.name for column in columns.columns]))
             comparison = Comparison.plan(columns, folder, overwrite)
             baseline = runs[0].path if runs else None
-            scorer = make_scorer(comparison.workloads, networks, real, resolution, baseline)
+            scorer = make_scorer(
+                comparison.workloads, networks, real, time_columns, resolution, baseline
+            )
             comparison.check_models()
         with comparison.replace_videos():
             _generate_columns(comparison)

@@ -25,13 +25,16 @@ def make_scorer(
     workloads: Sequence[Workload],
     networks: FeatureExtractorConfig,
     real: Path | None,
+    time_columns: str | None,
     resolution: int | None,
     run: Path | None,
 ) -> FolderScorer:
     """Create the scorer, and check it while no time has been spent on generation."""
+    from demo_t2v.data.clips.table_clips import ClipTable
     from demo_t2v.data.video import ClipSamplingConfig
     from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
-    from demo_t2v.evaluation.run_clips import describe_real_folder, find_run_references
+    from demo_t2v.evaluation.real_videos import RealVideos
+    from demo_t2v.evaluation.run_clips import find_run_references, match_training_folder
 
     configs = [work.config for work in workloads]
     frames, sampling = min(config.num_frames for config in configs), None
@@ -39,11 +42,14 @@ def make_scorer(
         fps = min(config.fps for config in configs)
         frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
         sampling = ClipSamplingConfig(frames, fps, resolution)
-    scorer = FolderScorer(networks, configs[0].device, real, sampling)
-    if run and real:
-        scorer.real_origin = describe_real_folder(find_run(run), real)
+    scorer = FolderScorer(networks, configs[0].device, sampling=sampling)
+    if real:
+        table = ClipTable(real, time_columns)
+        if run:
+            table, scorer.real_origin = match_training_folder(find_run(run), table)
+        scorer.real = RealVideos(table)
     elif run:
-        scorer.references = find_run_references(find_run(run))
+        scorer.references = find_run_references(find_run(run), time_columns)
     if any(work.missing for work in workloads):
         scorer.check(frames)
     return scorer

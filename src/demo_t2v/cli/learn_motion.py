@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.errors import advise_on_device_errors
-from demo_t2v.cli.options import add_config_options, drop_none, load_flags
+from demo_t2v.cli.options import TimeColumnsOption, add_config_options, drop_none, load_flags
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.streams import reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
@@ -29,6 +29,7 @@ from demo_t2v.loaders.fingerprint import get_cache_root
 from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:
+    from demo_t2v.data.clips.table_clips import TableClip
     from demo_t2v.training.config import MotionTokenTrainConfig
 
 
@@ -52,6 +53,7 @@ def learn_motion(
             help="The subject and scene (no motion), such as `a dog in the park`.",
         ),
     ] = None,
+    time_columns: TimeColumnsOption = None,
     out: Annotated[
         Path | None,
         typer.Option(metavar=PathMetavar("FILE"), help="Output file. Default: NAME.safetensors."),
@@ -81,7 +83,7 @@ def learn_motion(
             from demo_t2v.training.motion_clips import resolve_motion_clips
 
             check_token_name(name)
-            clips, content = resolve_motion_clips(clips, content)
+            sources, content = resolve_motion_clips(clips, content, time_columns)
             base = load_flags(options)
             settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
             settings |= {"name": name, "content": content, "seed": base.seed}
@@ -90,13 +92,13 @@ def learn_motion(
             settings["log_dir"] = get_cache_root() / "motion-words"
             config: MotionTokenTrainConfig = load(MotionTokenTrainConfig, None, (), settings)
             if "model" not in base.model_fields_set:
-                base, config = _choose_model_and_content(base, config, clips)
+                base, config = _choose_model_and_content(base, config, sources)
             model = resolve(base.model, demo_only=True)
             from demo_t2v.training.motion_tokens import learn_motion_token
 
         file, losses = out or Path(f"{name}.safetensors"), list[float]()
         with advise_on_device_errors(), progress_bar("steps", config.num_steps) as bar:
-            for line in learn_motion_token(config, model, clips, file, overwrite):
+            for line in learn_motion_token(config, model, sources, file, overwrite):
                 losses.append(line.get("loss", math.nan))  # absent if all steps were skipped
                 bar.update(int(line["step"]), f"loss {losses[-1]:.3f}")
         for first in losses[:1]:
@@ -105,7 +107,7 @@ def learn_motion(
 
 
 def _choose_model_and_content(
-    base: InferenceConfig, config: MotionTokenTrainConfig, clips: list[Path]
+    base: InferenceConfig, config: MotionTokenTrainConfig, clips: list[TableClip]
 ) -> tuple[InferenceConfig, MotionTokenTrainConfig]:
     """Choose a built-in model and adapt the content prompt to that model.
 
@@ -123,7 +125,7 @@ def _choose_model_and_content(
         config = config.model_copy(update={"content": content.prompt})
         content.log("Using")
     else:
-        model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
+        model = find_video_model(clips[0].file) or ModelChoice(DEFAULT_MODEL)
     if model.reason:
         inform(model.reason)
     return base.model_copy(update={"model": get_built_in_model_option(model.name)}), config

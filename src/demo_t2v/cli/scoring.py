@@ -11,7 +11,12 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Column, Table
 
-from demo_t2v.cli.options import add_config_options, collect_explicit_options, load_flags
+from demo_t2v.cli.options import (
+    TimeColumnsOption,
+    add_config_options,
+    collect_explicit_options,
+    load_flags,
+)
 from demo_t2v.cli.progress import progress_bar
 from demo_t2v.cli.tables import print_tables
 from demo_t2v.config import load
@@ -37,7 +42,7 @@ METRIC_OPTIONS: Final = get_schema_options(FeatureExtractorConfig)
 _MAX_LABEL_WIDTH: Final = 30
 _NUMBER_WIDTH: Final = len("0.0001234 *")
 _CELL_PADDING: Final = 3
-RealVideos = Annotated[
+RealFolder = Annotated[
     Path | None,
     typer.Option(
         metavar=PathMetavar("FOLDER"),
@@ -63,7 +68,8 @@ def videos(
         ),
     ],
     *,
-    real: RealVideos = None,
+    real: RealFolder = None,
+    time_columns: TimeColumnsOption = None,
     prompts: Annotated[
         Path | None,
         typer.Option(
@@ -109,9 +115,11 @@ def videos(
     A folder that mixes models or settings gets one column for each.
     """
     with progress_bar("starting", None):
+        from demo_t2v.data.clips.table_clips import ClipTable
         from demo_t2v.data.pairing import PairingOptions
         from demo_t2v.data.video import ClipSamplingConfig
         from demo_t2v.evaluation.folder_scores import FolderScorer, score_sets
+        from demo_t2v.evaluation.real_videos import RealVideos
         from demo_t2v.evaluation.results import build_results_table, check_output, replace_results
         from demo_t2v.evaluation.video_selection import LabeledFolder, select_videos
 
@@ -123,6 +131,11 @@ def videos(
         sampling = ClipSamplingConfig(frames, fps, resolution)
     elif (frames, fps, resolution) != (None, None, None):
         raise EvaluationError("Pass --frames, --fps and --resolution together, or omit all three.")
+    if time_columns and not real:
+        raise EvaluationError(
+            "--time-columns selects the clips of --real, whereas the scored videos stay whole. "
+            "Pass --real, or remove --time-columns."
+        )
     _check_folders(folders, prompts)
     file = out if out and (out.suffix.lower() == ".json" or out.is_file()) else None
     if out:
@@ -136,8 +149,9 @@ def videos(
         for folder in folders
     ]
     with progress_bar("listing the videos", None):
-        sets = select_videos(labeled, real)
-    scorer = FolderScorer(networks, device, real, sampling)
+        real_videos = RealVideos(ClipTable(real, time_columns)) if real else None
+        sets = select_videos(labeled, real_videos)
+    scorer = FolderScorer(networks, device, real_videos, sampling)
     if file is None:
         with progress_bar("scoring videos", None):
             scores = score_sets(sets, out, scorer)

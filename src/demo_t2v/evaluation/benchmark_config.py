@@ -91,10 +91,14 @@ class Benchmark(StrictConfig):
     real: Annotated[
         OptionalPath,
         Option(
-            "Folder of real videos. Clips start at the first frame. Requires `resolution`.",
+            "Folder of real videos. Clips start at the first frame of each video or range. "
+            "Requires `resolution`.",
             metavar=PathMetavar("FOLDER"),
         ),
     ] = None
+    time_columns: str | None = None
+    """Columns with the time ranges in the table of `real`, as in training (`--time-columns`).
+    Default: `none` for the built-in benchmarks, and otherwise columns with known names."""
 
 
 class FeatureExtractorConfig(StrictConfig):

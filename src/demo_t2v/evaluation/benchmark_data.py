@@ -17,14 +17,16 @@ from pydantic import BaseModel, ValidationError
 from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.messages import format_examples, inform, warn_once
 from demo_t2v.core.text_files import read_json
+from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.columns import format_path
 from demo_t2v.data.pairing.tables import collect_columns
-from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.evaluation.benchmark_config import Benchmark, list_builtin_benchmarks
 from demo_t2v.evaluation.measured_video import BenchmarkDesign
+from demo_t2v.evaluation.real_videos import RealVideos
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.video_selection import CopyFinder
-from demo_t2v.evaluation.videos import VideoSource, list_videos
+from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import PromptRow, check_prompt
 from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
 
@@ -185,7 +187,7 @@ def _pick_caption(video_id: str, captions: Sequence[str]) -> str:
 def list_real_videos(
     protocol: Benchmark, prompts: BenchmarkPrompts, out: Path
 ) -> list[VideoSource]:
-    """List the videos that the prompt file names, or all videos if it names none.
+    """List the clips of the videos that the prompt file names, or of all if it names none.
 
     If the benchmark's folder `out` lies among the real videos, its own videos are left out.
 
@@ -202,7 +204,10 @@ def list_real_videos(
             f"The path to the real videos, {protocol.real}, is not a folder. Pass real=FOLDER, or "
             "real=none to skip the metrics that need real videos."
         )
-    videos, out = list_videos(protocol.real), out.resolve()
+    # The annotations of the standard datasets have the times of the uncut sources.
+    default = "none" if protocol.name in list_builtin_benchmarks() else None
+    real = RealVideos(ClipTable(protocol.real, protocol.time_columns or default))
+    videos, out = real.videos, out.resolve()
     if out.is_relative_to(protocol.real.resolve()):
         videos = [video for video in videos if not _is_output(video, out)]
     source = f"the subset of {protocol.prompts}" if protocol.subset else str(protocol.prompts)
@@ -216,7 +221,7 @@ def list_real_videos(
             f"Using the {len(named):,} of {len(videos):,} real videos in {protocol.real} that "
             f"{source} names."
         )
-    return named
+    return real.select_clips(named)
 
 
 def _is_output(video: VideoSource, out: Path) -> bool:

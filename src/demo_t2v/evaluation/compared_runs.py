@@ -98,8 +98,9 @@ class ComparedRuns:
             notes = [" ".join(["Training differs.", *sentences])]
             if not has_real and any(key.startswith("train_dataset") for key in keys):
                 notes.append(
-                    f"Only the clips of {next(iter(firsts))} can be the references of motion "
-                    "similarity, which favors that label. Pass held-out clips with --real."
+                    "The references of motion similarity are the clips that are now in the dataset "
+                    f"of {next(iter(firsts))}, which favors a label that was trained on them. Pass "
+                    "held-out clips with --real."
                 )
             return notes
         if pairs and all(run.history for run in firsts.values()):

@@ -27,6 +27,7 @@ from demo_t2v.evaluation.measurement import check_videos, compute_metrics, hash_
 from demo_t2v.evaluation.metrics import MOTION_SIMILARITY
 from demo_t2v.evaluation.metrics.metric import Metric, is_fvd
 from demo_t2v.evaluation.motion_references import SIMILARITY_BOUNDS, MotionReferences
+from demo_t2v.evaluation.real_videos import RealVideos
 from demo_t2v.evaluation.report.comparable import suggest_common_rate
 from demo_t2v.evaluation.report.files import format_score_table, write_report, write_report_file
 from demo_t2v.evaluation.report.sections import Section, compare_with_baseline
@@ -44,7 +45,6 @@ from demo_t2v.evaluation.videos import (
     VideoSource,
     build_encoding_settings,
     find_common_model,
-    list_videos,
 )
 
 __all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
@@ -80,7 +80,7 @@ class FolderScorer:
 
     networks: FeatureExtractorConfig
     device: str = "auto"
-    real: Path | None = None
+    real: RealVideos | None = None
     sampling: ClipSamplingConfig | None = None
     references: MotionReferences | None = None
     """The references of motion similarity. By default, they are selected from the real videos."""
@@ -106,7 +106,7 @@ class FolderScorer:
         No network stays loaded. Raises UserError if the length, a network or a real video is
         invalid.
         """
-        real = list_videos(self.real) if self.real else []
+        real = self.real.select_clips(self.real.videos) if self.real else []
         metrics = make_metrics(self.networks, self.real is not None, self.device)[0]
         _check_length(metrics, num_frames)
         self._check_real(metrics, real)
@@ -198,7 +198,7 @@ class FolderScorer:
 
     @property
     def _real_name(self) -> str:
-        return get_public_name(self.real.as_posix()) if self.real else ""
+        return get_public_name(self.real.path.as_posix()) if self.real else ""
 
     def _collect_settings(self, item: VideoSet) -> dict[str, Any]:
         keys, videos = ("frames", "fps", "resolution"), item.videos

@@ -18,12 +18,14 @@ from PIL import Image, ImageSequence
 from demo_t2v.core.errors import VideoError, prefix_errors
 from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.data.clips.frame_folders import list_frames
+from demo_t2v.data.clips.table_clips import VideoPart
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.decoding import VideoReader
+from demo_t2v.data.video.frame_grids import get_frame_time
 from demo_t2v.data.video.images import read_rgb_image, requires_pillow
-from demo_t2v.data.video.reading import iter_rgb_frames, open_reader
+from demo_t2v.data.video.reading import iter_rgb_frames, iter_rgb_frames_at, open_reader
 
 MAX_DECODED_BYTES: Final = 16 << 20
 """A video up to this decoded size stays in memory. A larger one is decoded again for each pass."""
@@ -44,6 +46,8 @@ class FrameStream:
     indices: Sequence[int]
     """The index of each frame in the source."""
     frame_shape: tuple[int, ...]
+    part: VideoPart | None = None
+    """The part of the source that `indices` count in. None means the whole video."""
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -65,7 +69,7 @@ class FrameStream:
         return next(iter(self[[key]]))
 
     def __iter__(self) -> Iterator[Frames]:
-        with open_frames(self.source) as (frames, _):
+        with open_frames(self.source, self.part) as (frames, _):
             position = -1
             for index in self.indices:
                 if index > position:
@@ -89,13 +93,13 @@ def iter_batches(frames: Iterable[Frames], size: int, overlap: int = 0) -> Itera
         yield np.stack(batch)
 
 
-def scan_video(source: Path) -> tuple[ClipFrames, float]:
-    """Decode a video once, and return its frames and rate. The rate of a folder of frames is 0.
+def scan_video(source: Path, part: VideoPart | None = None) -> tuple[ClipFrames, float]:
+    """Decode a video or a part of it once, and return the frames and the rate (0 for a folder).
 
     Raises VideoError if the video is unreadable, is empty, or has frames of different sizes.
     """
     kept, shapes, count = [], set(), 0
-    with open_frames(source) as (frames, fps):
+    with open_frames(source, part) as (frames, fps):
         for count, frame in enumerate(frames, 1):
             shapes.add(frame.shape)
             if count * frame.nbytes <= MAX_DECODED_BYTES:
@@ -106,11 +110,13 @@ def scan_video(source: Path) -> tuple[ClipFrames, float]:
             raise VideoError("All frames must have the same size.")
         if len(kept) == count:
             return np.stack(kept), fps
-        return FrameStream(source, range(count), shapes.pop()), fps
+        return FrameStream(source, range(count), shapes.pop(), part), fps
 
 
 @contextmanager
-def open_frames(source: Path) -> Iterator[tuple[Iterator[Frames], float]]:
+def open_frames(
+    source: Path, part: VideoPart | None = None
+) -> Iterator[tuple[Iterator[Frames], float]]:
     """Yield the frames of a file or folder, and the frame rate, or 0 if there is none.
 
     Any error in the block that concerns the video becomes a VideoError that names it.
@@ -118,10 +124,16 @@ def open_frames(source: Path) -> Iterator[tuple[Iterator[Frames], float]]:
     try:
         with prefix_errors(source), convert_ffmpeg_errors():
             if source.is_dir():
-                yield (np.asarray(read_rgb_image(file)) for file in list_frames(source)), 0
+                files = list_frames(source)
+                files = files[part.frames.start : part.frames.stop] if part else files
+                yield (np.asarray(read_rgb_image(file)) for file in files), 0
             else:
                 with closing(open_reader(source)) as video:
-                    yield iter_rgb_frames(video), float(video.rate or 0)
+                    if part:
+                        times = [get_frame_time(index, part.rate) for index in part.frames]
+                        yield iter_rgb_frames_at(video, times), float(part.rate)
+                    else:
+                        yield iter_rgb_frames(video), float(video.rate or 0)
     except OSError as error:
         raise VideoError(f"Cannot read {source}: {describe_os_error(error, source)}.") from None
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from multiprocessing import get_context
 from pathlib import Path
@@ -29,6 +29,7 @@ from demo_t2v.evaluation.measured_video import (
     MetricOutput,
 )
 from demo_t2v.evaluation.metrics.metric import Metric
+from demo_t2v.evaluation.real_videos import VideoRange
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult, get_package_versions
 from demo_t2v.evaluation.upgrades import OVERLAPS_KEY, READER_RELEASE
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_min_frames
@@ -101,8 +102,9 @@ def compute_metrics(
     )
     versions = get_package_versions()
     is_timed = sampling is not None and not isinstance(sampling, ConsecutiveSampling)
+    has_overlaps = cache(has_overlapping_timestamps)  # a video may have many time ranges
     for video, row in chain(reused, measured):
-        if is_timed and isinstance(video.source, Path) and has_overlapping_timestamps(video.source):
+        if is_timed and isinstance(video.source, Path) and has_overlaps(video.source):
             versions[OVERLAPS_KEY] = READER_RELEASE
         first_label, first_size = first_label or video.label, first_size or _format_size(row)
         if fixed_size_metric and _format_size(row) != first_size:
@@ -149,11 +151,13 @@ def check_videos(
     """
     rates = {}
     problems: dict[str, str] = {}
+    has_bad_range = False
     for video in videos:
         try:
             clip = _read_clip(video, metrics, sampling)
         except EvaluationError as error:
             problems[video.label] = str(error)
+            has_bad_range |= isinstance(video, VideoRange)
         else:
             rates[video.label] = clip.fps
         if on_video:
@@ -163,9 +167,12 @@ def check_videos(
     first, *others = problems
     message = problems[first]
     if others:
+        remedy = "Replace them or move them out of the folder"
+        if has_bad_range:
+            remedy = "Fix their rows in the table or remove those rows"
         message = (
             f"{message.rstrip('.')}. In all, {len(problems):,} videos are unreadable or too short. "
-            f"Replace them or move them out of the folder: {', '.join(problems)}"
+            f"{remedy}: {', '.join(problems)}"
         )
     raise EvaluationError(message)
 

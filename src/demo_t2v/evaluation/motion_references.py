@@ -45,7 +45,11 @@ RUN_CLIPS: Final = "the references are the run's own training clips, not held-ou
 CHANGED_RUN_CLIPS: Final = (
     "the references are the run's own clips, which have changed since training"
 )
-_ORIGINS: Final = (RUN_CLIPS, CHANGED_RUN_CLIPS)
+CHANGED_RUN_ROWS: Final = (
+    "the references are the run's own clips, whose time ranges or captions have changed since "
+    "training"
+)
+_ORIGINS: Final = (RUN_CLIPS, CHANGED_RUN_CLIPS, CHANGED_RUN_ROWS)
 _LIMITS_NOTE: Final = (
     "this is DEMO-T2V's own measure, which does not see blur or which way a subject faces, can "
     "hide missing limb motion behind whole-body motion, counts camera motion as motion, and means "

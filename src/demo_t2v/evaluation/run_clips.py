@@ -18,6 +18,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.data.clips.decoded import DecodedClips
+from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import Frames, read_clip, read_frame_size
 from demo_t2v.data.folder import get_media_type
@@ -25,6 +26,7 @@ from demo_t2v.data.pairing import AmbiguityError
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.evaluation.motion_references import (
     CHANGED_RUN_CLIPS,
+    CHANGED_RUN_ROWS,
     MAX_REFERENCES,
     RUN_CLIPS,
     MotionReferences,
@@ -45,10 +47,11 @@ _DATASET_TYPES: Final[dict[str, type[_Dataset]]] = {
 _REMEDY: Final = "To get motion similarity, pass a folder of videos with --real."
 
 
-def find_run_references(run: RunFolder) -> MotionReferences | None:
+def find_run_references(run: RunFolder, time_columns: str | None = None) -> MotionReferences | None:
     """Sample a selection of a run's clips with the length, rate and time ranges of its training.
 
-    Returns None if the run was not trained on exactly one folder, or if its videos are gone.
+    `time_columns` replaces the run's own setting. Returns None if the run was not trained on
+    exactly one folder, or if its videos are gone.
     """
     recorded = read_recorded_config(run)
     datasets, origin = _read_datasets(run, recorded)
@@ -56,11 +59,12 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
         inform(f"The run was trained on several folders. {_REMEDY}")
     if len(datasets) != 1:
         return None
-    dataset = datasets[0]
+    dataset = _set_time_columns(datasets[0], time_columns)
     exists = os.path.isdir(dataset.folder)  # noqa: PTH112 (also False without permission)
-    has_changed = exists and _has_other_clips(run, dataset)
+    note = _describe_changes(run, dataset) if exists else ""
     # After a run has moved, a relative path may lead to an unrelated folder.
-    if not exists or (has_changed and origin is None and not dataset.folder.is_absolute()):
+    may_be_unrelated = origin is None and not dataset.folder.is_absolute()
+    if not exists or (note == CHANGED_RUN_CLIPS and may_be_unrelated):
         inform(f"The run's clips are no longer in {dataset.folder}. {_REMEDY}")
         return None
     sampling = ClipSamplingConfig(
@@ -69,6 +73,8 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
     try:
         total, read = _open_dataset(dataset, sampling)
     except (UserError, OSError) as error:
+        if time_columns and isinstance(error, UserError):
+            raise
         inform(f"Cannot read the run's clips. {str(error).rstrip('.')}. {_REMEDY}")
         return None
     clips = [*islice(_iter_videos(total, read), MAX_REFERENCES)]
@@ -77,17 +83,54 @@ def find_run_references(run: RunFolder) -> MotionReferences | None:
         return None
     inform(f"Motion similarity uses the run's clips in {dataset.folder}.")
     total = total if len(clips) == MAX_REFERENCES else len(clips)
-    note = CHANGED_RUN_CLIPS if has_changed else RUN_CLIPS
     return MotionReferences(clips, total, are_training_clips=True, origin=note)
 
 
-def describe_real_folder(run: RunFolder, real: Path) -> str:
-    """Return the report's note if `real` is a folder that the run was trained on, or else ""."""
+def match_training_folder(run: RunFolder, real: ClipTable) -> tuple[ClipTable, str]:
+    """Return how to read the folder of `--real`, and the report's note on where it comes from.
+
+    A folder that the run was trained on is read with the run's table and columns.
+    """
     for dataset in _read_datasets(run, read_recorded_config(run))[0]:
-        with suppress(OSError):  # either folder may be missing
-            if real.samefile(dataset.folder):
-                return CHANGED_RUN_CLIPS if _has_other_clips(run, dataset) else RUN_CLIPS
-    return ""
+        if not _is_same_folder(real.folder, dataset.folder):
+            continue
+        dataset = _set_time_columns(dataset, real.time_columns)
+        if isinstance(dataset, FolderDatasetConfig):
+            real = ClipTable(
+                real.folder,
+                dataset.time_columns,
+                dataset.captions and dataset.caption_source,
+                dataset.path_column,
+                dataset.caption_column,
+                dataset.sample_fps,
+            )
+        return real, _describe_changes(run, dataset)
+    return real, ""
+
+
+def _is_same_folder(one: Path, other: Path) -> bool:
+    with suppress(OSError):  # either folder may be missing
+        return one.samefile(other)
+    return False
+
+
+def _set_time_columns(dataset: _Dataset, time_columns: str | None) -> _Dataset:
+    """Apply the command's `time_columns`, or `none` if the run was trained before it was asked."""
+    if not isinstance(dataset, FolderDatasetConfig):
+        return dataset
+    if time_columns is None and dataset.time_columns is None and _was_never_asked(dataset):
+        time_columns = "none"
+    return dataset.model_copy(update={"time_columns": time_columns or dataset.time_columns})
+
+
+def _was_never_asked(dataset: FolderDatasetConfig) -> bool:
+    """Return True if training would now ask for `time_columns`, and `none` drops no range."""
+    with suppress(UserError, OSError):  # reported when the clips are read
+        try:
+            list_videos(dataset)
+        except AmbiguityError:
+            return not any(pair.time_range for pair in iter_pairs(dataset))
+    return False
 
 
 def _read_datasets(run: RunFolder, recorded: dict[str, Any]) -> tuple[list[_Dataset], Path | None]:
@@ -109,14 +152,23 @@ def _find_training_directory(run: RunFolder, log_dir: Path) -> Path | None:
     return next((parent for parent in path.parents if parent / log_dir == path), None)
 
 
-def _has_other_clips(run: RunFolder, dataset: _Dataset) -> bool:
-    """Return True if the run has recorded hashes of its videos, and none matches the folder."""
+def _describe_changes(run: RunFolder, dataset: _Dataset) -> str:
+    """Return the report's note on a dataset, by comparing it with the hashes in the run's history.
+
+    One hash covers the videos, and the other covers both the time ranges and the captions.
+    """
     with suppress(UserError):  # a corrupt history proves nothing
-        recorded = [hashes for entry in read_history(run) for hashes in entry.datasets.values()]
-        trained = {videos for _, videos in recorded if videos}
-        if trained and (current := fingerprint_dataset(dataset)) and current[1]:
-            return current[1] not in trained
-    return False
+        trained = [hashes for entry in read_history(run) for hashes in entry.datasets.values()]
+        if trained and (current := fingerprint_dataset(dataset)):
+            trained_rows, trained_videos = (
+                {*filter(None, hashes)} for hashes in zip(*trained, strict=True)
+            )
+            rows, videos = current
+            if videos and trained_videos and videos not in trained_videos:
+                return CHANGED_RUN_CLIPS
+            if rows not in trained_rows:
+                return CHANGED_RUN_ROWS
+    return RUN_CLIPS
 
 
 def _read_dataset(entry: dict[str, Any], origin: Path) -> _Dataset:
@@ -134,13 +186,7 @@ def _open_dataset(
     if isinstance(dataset, DecodedDatasetConfig):
         decoded = DecodedClips(dataset.folder, sampling)
         return len(decoded), lambda index: decoded.clip(index, seed=0).frames
-    try:
-        videos = list_videos(dataset)
-    except AmbiguityError:  # a run that was not asked has trained on whole videos
-        if any(pair.time_range for pair in iter_pairs(dataset)):
-            raise  # `none` would drop the ranges of the other rows
-        answer = {"time_columns": dataset.time_columns or "none"}
-        videos = list_videos(dataset.model_copy(update=answer))
+    videos = list_videos(dataset)
     return len(videos), partial(_read_row, videos, sampling, dataset.aspect_ratio_buckets)
 
 

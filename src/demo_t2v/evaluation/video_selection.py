@@ -18,6 +18,7 @@ from demo_t2v.core.messages import format_examples, inform
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing import PairingOptions
 from demo_t2v.evaluation.frame_stream import open_frames
+from demo_t2v.evaluation.real_videos import RealVideos
 from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.video_prompts import attach_prompts
 from demo_t2v.evaluation.videos import VideoSource, list_videos
@@ -49,7 +50,9 @@ class VideoSet:
     """The names of the videos in the order of their prompts, if known."""
 
 
-def select_videos(folders: Sequence[LabeledFolder], real: Path | None = None) -> list[VideoSet]:
+def select_videos(
+    folders: Sequence[LabeledFolder], real: RealVideos | None = None
+) -> list[VideoSet]:
     """List each video once, with one set for each folder and each of its models and settings.
 
     No video is both generated and real, unless a folder holds only real videos and is thus compared
@@ -58,11 +61,12 @@ def select_videos(folders: Sequence[LabeledFolder], real: Path | None = None) ->
     Raises:
         UserError: If a folder has no videos, or the prompts are unreadable or ambiguous.
     """
-    real_videos = list_videos(real) if real else []
+    real_videos = real.videos if real else []
     listed = [_list_folder(item) for item in folders]
     for item, videos in zip(folders, listed, strict=True):
-        if real and real.resolve() in item.folder.resolve().parents:
+        if real and real.path.resolve() in item.folder.resolve().parents:
             real_videos = _drop_videos(real_videos, videos) or real_videos
+    real_clips = real.select_clips(real_videos) if real else []
     sets: list[VideoSet] = []
     for item, videos in zip(folders, listed, strict=True):
         copies, generated = CopyFinder(), _drop_real_videos(videos, real_videos)
@@ -71,7 +75,7 @@ def select_videos(folders: Sequence[LabeledFolder], real: Path | None = None) ->
             label = ", ".join(filter(None, (item.label, group.label)))
             # A dataset that is compared with itself keeps its duplicates on both sides.
             unique = copies.drop_copies(group.videos) if generated else group.videos
-            sets.append(VideoSet(label, unique, real_videos, item.files or ()))
+            sets.append(VideoSet(label, unique, real_clips, item.files or ()))
     counts = Counter(item.label for item in sets)
     return [
         replace(item, label=f"{item.label} (column {number})") if counts[item.label] > 1 else item

@@ -15,6 +15,7 @@ import numpy as np
 
 from demo_t2v.core.errors import EvaluationError, VideoError
 from demo_t2v.core.file_names import sort_paths
+from demo_t2v.data.clips.table_clips import IMAGE_FOLDER_FPS
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
 from demo_t2v.data.folder import (
@@ -33,8 +34,6 @@ from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.records import ENCODING, VideoRecord
 from demo_t2v.inference.row_identity import read_own_cells
 
-IMAGE_FOLDER_FPS: Final = 8.0
-"""Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
 FLOAT32_RETRY: Final = "float32_retry"
 """The manifest setting that marks a benchmark's video that overflowed in half precision."""
 
@@ -131,15 +130,17 @@ class VideoSource:
         Raises EvaluationError if the video cannot be decoded or is too short.
         """
         try:
-            if isinstance(self.source, Path) and self.source.is_file():
-                frames, fps = read_with_pauses(self.source, sampling)
-            elif isinstance(self.source, Path) and sampling is None:
-                frames, fps = scan_video(self.source)[0], float(self.fps)
-            else:
-                frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
+            frames, fps = self._read_frames(sampling)
         except VideoError as error:
             raise UnreadableVideoError(str(error)) from None
         return StreamedClip(self.label, frames, fps, self.prompt)
+
+    def _read_frames(self, sampling: ClipSamplingConfig | None) -> tuple[ClipFrames, float]:
+        if isinstance(self.source, Path) and self.source.is_file():
+            return read_with_pauses(self.source, sampling)
+        if isinstance(self.source, Path) and sampling is None:
+            return scan_video(self.source)[0], float(self.fps)
+        return read_clip(self.source, sampling, Fraction(self.fps))
 
     def build_metadata(self, clip: VideoClip) -> MeasuredVideo:
         """Build the metadata to record in the results for this video and its decoded clip."""

@@ -26,7 +26,7 @@ from demo_t2v.core.path_checks import path_exists
 from demo_t2v.core.run_folder import (
     RunFolder,
 )
-from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
+from demo_t2v.data.clips.table_clips import TableClip
 from demo_t2v.diffusion.noise import compute_shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.loaders.base_model import get_base_model_name
@@ -37,6 +37,7 @@ from demo_t2v.models.text import TextConditioner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.data.samples import derive_sample_seed
+from demo_t2v.training.motion_clips import read_motion_clip
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
 from demo_t2v.weights.model import ModelInfo
@@ -151,7 +152,7 @@ def _init_embeddings(pipeline: DemoPipeline, config: MotionTokenTrainConfig) -> 
 def learn_motion_token(
     config: MotionTokenTrainConfig,
     model: ModelInfo,
-    sources: Sequence[Path],
+    sources: Sequence[TableClip],
     out: Path,
     overwrite: bool = False,
 ) -> Iterator[dict[str, float]]:
@@ -163,8 +164,7 @@ def learn_motion_token(
     Args:
         config: Training options, including the token's name.
         model: The DEMO model to learn the token for.
-        sources: Between one and eight video files or folders of frames (see
-            `read_evenly_spaced_frames`).
+        sources: Between one and eight clips (see `read_motion_clip`).
         out: Output file.
         overwrite: Replace `out` if it exists.
 
@@ -194,7 +194,7 @@ def learn_motion_token(
     if path_exists(out) and not overwrite:
         raise UserError(f"{out} already exists. Pass --overwrite or choose a different --out.")
     frames, side = model.defaults.frames, model.defaults.side
-    clips = [read_evenly_spaced_frames(source, frames, side) for source in sources]
+    clips = [read_motion_clip(source, frames, side) for source in sources]
     pipeline = model.load(get_process_device(), "float32")
     if not is_cpu_training():
         pipeline.unet.enable_gradient_checkpointing()
@@ -206,13 +206,13 @@ def learn_motion_token(
 
 
 def has_interrupted_run(
-    config: MotionTokenTrainConfig, model: ModelInfo, sources: Sequence[Path]
+    config: MotionTokenTrainConfig, model: ModelInfo, sources: Sequence[TableClip]
 ) -> bool:
     """Return True if `learn_motion_token` would resume an earlier run with these arguments."""
     if not 1 <= len(sources) <= MAX_CLIPS or not any(config.log_dir.glob("*")):
         return False
     frames, side = model.defaults.frames, model.defaults.side
-    clips = [read_evenly_spaced_frames(source, frames, side) for source in sources]
+    clips = [read_motion_clip(source, frames, side) for source in sources]
     return (config.log_dir / _compute_run_name(config, model, clips)).is_dir()
 
 

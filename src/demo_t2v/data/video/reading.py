@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from copy import deepcopy
 from fractions import Fraction
@@ -121,7 +121,8 @@ def sample_clip(
         OSError: If the file cannot be read.
     """
     with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
-        if isinstance(sampling, ConsecutiveSampling) and isinstance(video, VideoReader):
+        is_from_start = isinstance(sampling, ConsecutiveSampling) and not sampling.time_range
+        if is_from_start and isinstance(video, VideoReader):
             return _read_first_frames(video, sampling)
         return _sample_with_retry(video, sampling, rng)
 
@@ -147,14 +148,24 @@ def _sample_with_retry(
     try:
         return _sample_by_time(video, sampling, rng, origin)
     except TimestampError:
-        assert isinstance(video, VideoReader)
-        if not video.scan_for_overlaps():
-            video.ignore_timestamps()
+        _repair_timestamps(video)
         return _sample_by_time(video, sampling, retry_rng, origin)
 
 
+def _repair_timestamps(video: VideoReader | AnimatedImageReader) -> None:
+    assert isinstance(video, VideoReader)
+    if not video.scan_for_overlaps():
+        video.ignore_timestamps()
+
+
+def _iter_frames_at_times(
+    video: VideoReader | AnimatedImageReader, times: Sequence[Fraction]
+) -> Iterator[av.VideoFrame]:
+    return video.iter_frames_at([video.first + int(time / video.time_base) for time in times])
+
+
 def _read_first_frames(
-    video: VideoReader, sampling: ConsecutiveSampling
+    video: VideoReader, sampling: ClipSamplingConfig
 ) -> tuple[NDArray[np.uint8], float]:
     frames = [frame for _, frame in islice(video.iter_timed_frames(), sampling.frames)]
     rate = video.rate or Fraction(sampling.fps)
@@ -172,8 +183,7 @@ def _sample_by_time(
         times, fps = origin.select_times(sampling, rng)
     else:
         times, fps = select_times(get_frame_count_and_rate(video, sampling), sampling, rng)
-    ticks = [video.first + int(time / video.time_base) for time in times]
-    return _stack_resized(video.iter_frames_at(ticks), sampling, video), fps
+    return _stack_resized(_iter_frames_at_times(video, times), sampling, video), fps
 
 
 def _stack_resized(
@@ -214,8 +224,28 @@ def open_reader(source: str | Path | BinaryIO) -> VideoReader | AnimatedImageRea
 
 def iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
     """Yield every frame as a display-ready RGB array (H, W, 3)."""
+    return _convert_to_rgb(video.iter_frames(), video)
+
+
+def iter_rgb_frames_at(
+    video: VideoReader | AnimatedImageReader, times: Sequence[Fraction]
+) -> Iterator[NDArray[np.uint8]]:
+    """Yield the frames that are shown at increasing times in seconds, like `iter_rgb_frames`."""
+    done = 0
+    try:
+        for frame in _convert_to_rgb(_iter_frames_at_times(video, times), video):
+            yield frame
+            done += 1
+    except TimestampError:
+        _repair_timestamps(video)
+        yield from _convert_to_rgb(_iter_frames_at_times(video, times[done:]), video)
+
+
+def _convert_to_rgb(
+    frames: Iterable[av.VideoFrame], video: VideoReader | AnimatedImageReader
+) -> Iterator[NDArray[np.uint8]]:
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
-    for frame in video.iter_frames():
+    for frame in frames:
         yield _prepare_for_display(
             scaler.reformat(_flatten_alpha(frame), **_SCALING).to_ndarray(), frame, video
         )

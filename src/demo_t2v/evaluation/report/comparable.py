@@ -30,7 +30,7 @@ _REMEDIES: Final = {
     ),
     "number of videos": "Use the same prompts and the same number of videos per prompt.",
     "prompts": "Use the same prompts and the same number of videos per prompt.",
-    "hash of the real videos": "Use the same --real folder to evaluate both again.",
+    "hash of the real videos": "Use the same --real folder and time ranges to evaluate both again.",
 }
 """The fix to suggest when a setting differs between results.
 

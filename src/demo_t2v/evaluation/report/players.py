@@ -21,11 +21,12 @@ import numpy as np
 from demo_t2v.core.base_paths import ASSETS_FOLDER
 from demo_t2v.core.errors import VideoError
 from demo_t2v.core.file_names import format_relative_path, get_public_name
+from demo_t2v.data.clips.table_clips import IMAGE_FOLDER_FPS
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.report.sections import match_videos_across_results
 from demo_t2v.evaluation.results import EvaluationResults
-from demo_t2v.evaluation.videos import IMAGE_FOLDER_FPS, VideoSource
+from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.visualization.video_grid import (
     MAX_GRID_RESOLUTION,
     MAX_SHOWN_ROWS,

@@ -1,0 +1,249 @@
+"""List the clips that a folder's table selects, for commands that sample their own frames.
+
+Training's reader (`VideoClips`) decides what each row means. Unlike training, these commands need
+no captions, and use all videos of a folder whole unless a table gives time ranges.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from functools import cache
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from demo_t2v.core.errors import ClipError, VideoError
+from demo_t2v.core.messages import format_count, format_examples, inform, warn_once
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.folder import get_media_type
+from demo_t2v.data.pairing import AmbiguityError, PairingOptions
+from demo_t2v.data.pairing.finder import VideoFinder
+from demo_t2v.data.pairing.folder_tables import is_likely_table, list_tables
+from demo_t2v.data.pairing.pairs import SeveralTablesError
+from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns, read_records
+from demo_t2v.data.video.sampling import TimeRange
+
+IMAGE_FOLDER_FPS: Final = 8.0
+"""Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
+_NO_CAPTION: Final = "(no caption)"
+"""The default caption, which keeps the reader from refusing clips that have none."""
+_RESULT_COLUMNS: Final = {"name", "prompt", "sha256", "frames"}
+"""The columns of a result file of `evaluate`, whose numbers are no times."""
+_WHOLE_VIDEOS: Final = "pass `--time-columns none` to use whole videos"
+
+
+class VideoPart(NamedTuple):
+    """The frames that a time range covers in a video of `rate` fps."""
+
+    frames: range
+    rate: Fraction
+
+    @property
+    def time_range(self) -> TimeRange:
+        """The part in seconds, as a range that applies whatever the video's length."""
+        start, end = (float(frame / self.rate) for frame in (self.frames.start, self.frames.stop))
+        return TimeRange(start, end, is_uncut=True)
+
+    def describe(self, video: object) -> str:
+        """Name this part of a video, as in `a.mp4 from 4 to 8.5 s`."""
+        start, end = (round(seconds, 3) for seconds in self.time_range[:2])
+        return f"{video} from {start:.10g} to {end:.10g} s"
+
+
+class TableClip(NamedTuple):
+    """A video file or folder of frames, and the part of it to use. None means the whole video."""
+
+    file: Path
+    part: VideoPart | None = None
+
+
+@dataclass(frozen=True)
+class ClipTable:
+    """The arguments of `VideoClips` that decide which clips a folder has."""
+
+    folder: Path
+    time_columns: str | None = None
+    file: Path | None = None
+    """The table. By default, the folder is searched for it."""
+    path_column: str | None = None
+    caption_column: str | None = None
+    fps: float = IMAGE_FOLDER_FPS
+    """The frame rate of folders of frames."""
+
+
+def read_table_clips(table: ClipTable) -> dict[TableClip, set[str]]:
+    """Map each clip that a table with time ranges selects to its `content` captions.
+
+    As in training, videos without a row are left out, and so are missing videos and a few rows
+    whose ranges are unusable. The result is empty if no range selects a part of a video.
+
+    Raises:
+        ClipError: If the table needs `time_columns`, is ambiguous or unreadable although it may
+            have ranges, or has too many unusable ranges.
+    """
+    rows = _open_rows(table)
+    if rows is None or not rows.has_time_ranges:
+        return {}
+    listed = [row for row in range(len(rows)) if _is_listed(rows, row)]
+    clips: dict[TableClip, set[str]] = {}
+    with rows.bad.defer_limit():
+        for row, clip in _locate_clips(rows, listed):
+            clips.setdefault(clip, set()).add(rows.get_prompts(row)[0])
+    if rows.bad.exceeds_limit():
+        raise ClipError(
+            f"{table.folder}: The table has {format_count(rows.bad.num_failed, 'unusable row')}: "
+            f"{rows.bad.format_examples()}.",
+            remedy="Fix these rows, name other columns or another unit with --time-columns, or "
+            f"{_WHOLE_VIDEOS}.",
+        )
+    if not rows.bad.num_failed and not any(clip.part for clip in clips):
+        inform(f"Using whole videos in {table.folder}, since no time range selects a part of one.")
+        return {}
+    _log_selection(rows, listed, [*clips])
+    return clips
+
+
+def _is_listed(rows: VideoClips, row: int) -> bool:
+    """Return False for a row that the reader added for a video that the table lacks."""
+    return rows.get_time_range(row) is not None or rows.get_captions(row) != [_NO_CAPTION]
+
+
+def _locate_clips(rows: VideoClips, listed: Sequence[int]) -> Iterator[tuple[int, TableClip]]:
+    """Yield the usable rows of videos with their clips, and record the others in `rows.bad`."""
+    read_metadata = cache(rows.buckets.read_metadata)
+    for row in (row for row in listed if not rows.is_missing(row)):
+        try:
+            file, part = rows.get_video(row)[1], None
+            if not file.is_dir() and get_media_type(file) != "video":
+                continue
+            if time_range := rows.get_time_range(row):
+                _, total, rate = read_metadata(file)
+                frames = time_range.locate(total, rate)
+                part = VideoPart(frames, rate) if len(frames) < total else None
+        except (ClipError, VideoError, OSError) as error:
+            rows.bad.record_failure(rows.get_clip_name(row), error)
+        else:
+            rows.bad.record_attempt(rows.get_clip_name(row))
+            yield row, TableClip(file, part)
+
+
+def _log_selection(rows: VideoClips, listed: Sequence[int], clips: Sequence[TableClip]) -> None:
+    count, videos = format_count(len(clips), "clip"), len({clip.file for clip in clips})
+    names = [c.part.describe(c.file.name) if c.part else c.file.name for c in clips]
+    inform(
+        f"The table's time ranges select {count} of {format_count(videos, 'video')} in "
+        f"{rows.folder}: {format_examples(names)}"
+    )
+    omitted = {
+        "that the table does not list": sorted({*range(len(rows))} - {*listed}),
+        "that the folder lacks": [*filter(rows.is_missing, listed)],
+    }
+    for reason, found in omitted.items():
+        keys = [*dict.fromkeys(map(rows.get_display_name, found))]
+        if keys := [key for key in keys if get_media_type(rows.folder / key) != "picture"]:
+            inform(f"Skipping {format_count(len(keys), 'video')} {reason}: {format_examples(keys)}")
+    if rows.bad.num_failed:
+        unusable = format_count(rows.bad.num_failed, "unusable row")
+        warn_once(f"{rows.folder}: Skipping {unusable}: {rows.bad.format_examples()}")
+
+
+def _open_rows(table: ClipTable) -> VideoClips | None:
+    """Open the folder as training does, or return None if none of its tables can have ranges."""
+    if table.time_columns == "none":
+        return None
+    is_declared = table.time_columns is not None
+    if not table.folder.is_dir():
+        if is_declared:
+            raise ClipError(f"{table.folder} is not a folder with a table. Remove --time-columns.")
+        return None
+    names = [] if table.file else filter(is_likely_table, list_tables(VideoFinder(table.folder)))
+    files = [table.file] if table.file else [table.folder / name for name in names]
+    timed = [file for file in files if _may_have_ranges(file, table.time_columns)]
+    if not timed and not is_declared:
+        return None
+    try:
+        return _open_captioned_rows(table, has_fallback=bool(timed)) or _open_times(table, timed)
+    except ClipError as error:
+        if isinstance(error, SeveralTablesError):
+            error.remedy = f"Keep only one of them in the folder, or {_WHOLE_VIDEOS}."
+        elif not _is_question(error) and not is_declared:
+            error.remedy = f"A table may have time ranges, so fix this, or {_WHOLE_VIDEOS}."
+        raise
+
+
+def _open_captioned_rows(table: ClipTable, has_fallback: bool) -> VideoClips | None:
+    """Return the rows that training would use, or None if it would find no usable captions."""
+    try:
+        rows = _open(table)
+    except ClipError as error:
+        if not has_fallback or _is_question(error) or isinstance(error, SeveralTablesError):
+            raise
+        return None
+    return rows if any(_is_listed(rows, row) for row in range(len(rows))) else None
+
+
+def _open_times(table: ClipTable, files: Sequence[Path]) -> VideoClips | None:
+    """Return the rows of the one file that gives these videos ranges, whatever its captions."""
+    found = {}
+    for file in files:
+        column = _find_text_column(file)
+        try:
+            rows = _open(replace(table, file=file, caption_column=column))
+        except ClipError as error:
+            if table.time_columns or isinstance(error, AmbiguityError):
+                raise
+            continue  # the table names none of the videos
+        if rows.has_time_ranges:
+            found[str(file)] = rows
+        if len(found) > 1:
+            raise SeveralTablesError(f"Several tables have time ranges ({', '.join(found)}).")
+    return next(iter(found.values()), None)
+
+
+def _is_question(error: ClipError) -> bool:
+    return "--time-columns" in error.remedy
+
+
+def _open(table: ClipTable) -> VideoClips:
+    return VideoClips(
+        table.file or table.folder,
+        table.folder,
+        fps=table.fps,
+        path_column=table.path_column,
+        caption_column=table.caption_column,
+        time_columns=table.time_columns,
+        default_caption=_NO_CAPTION,
+    )
+
+
+def _may_have_ranges(file: Path, time_columns: str | None) -> bool:
+    """Return True if a table has time ranges or unread numbers, or may hide them.
+
+    This keeps the errors of caption tables away from commands that need no captions.
+    """
+    is_json = file.suffix.lower() == ".json"
+    try:
+        records = read_records(file, PairingOptions())
+        sample = [*islice(records, SAMPLE_ROWS)]
+        columns = collect_columns(sample)
+        if not sample or columns.keys() >= _RESULT_COLUMNS:
+            return False
+        options = PairingOptions(None, _find_text_column(file), None, _NO_CAPTION, time_columns)
+        reader = RowReader(str(file), columns, (), options, is_training=True)
+        is_config = is_json and len(sample) == 1
+        pairs = reader.read(chain(sample, records))
+        return any(pair.time_range or (pair.unread and not is_config) for pair in pairs)
+    except ClipError as error:
+        return isinstance(error, AmbiguityError) or not is_json
+
+
+def _find_text_column(file: Path) -> str | None:
+    """Return a column that has letters, to stand in for the captions."""
+    columns = collect_columns([*islice(read_records(file, PairingOptions()), SAMPLE_ROWS)])
+    with_letters = (
+        name for name, cells in columns.items() if re.search(r"[^\W\d]", str(cells[0] or ""))
+    )
+    return next(chain(with_letters, columns), None)
