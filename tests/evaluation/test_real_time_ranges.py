@@ -165,8 +165,8 @@ def test_table_can_name_videos_outside_its_folder():
 
 
 def test_tables_without_times_cannot_stop_an_evaluation():
-    write_table("file_name,caption\na.mp4,a car\n")
-    write_table("file_name,caption\na.mp4,a dog\n", "captions.csv")
+    write_table("file_name,caption,views\na.mp4,a car,12\n")
+    write_table("file_name,caption,views\na.mp4,a dog,12\n", "captions.csv")
     write_table('{"steps": 1, "cfg": 7, "eta": 2}', "config.json")
     write_table("{", "broken.json")
     rows = [{"name": n, "prompt": "a car", "sha256": "", "frames": 9, "x": 2} for n in WHOLE]
@@ -179,15 +179,16 @@ def test_tables_without_times_cannot_stop_an_evaluation():
     [
         ("metadata.csv", UNKNOWN, "x,y:s"),
         ("metadata.csv", re.sub(",(caption|a ...)", "", UNKNOWN), "x,y:s"),
+        ("metadata.csv", RANGES.partition("\n")[2], "3,4:s"),
         ("metadata.csv", RANGES.replace("4,5", "40,50"), "1 unusable row"),
         ("metadata.csv", RANGES.replace("car", "café").encode("cp1252"), "UTF-8"),
         ("captions.csv", RANGES.replace("4,5", "3,4"), "Keep only one"),
     ],
-    ids=["unknown names", "no captions", "outside", "encoding", "two tables"],
+    ids=["unknown names", "no captions", "no header", "outside", "encoding", "two tables"],
 )
 def test_unclear_table_is_refused_until_whole_videos_are_chosen(name, table, problem):
     write_table(table, name)
-    with pytest.raises(ClipError, match=f"{problem}.*--time-columns none"):
+    with pytest.raises(ClipError, match=f"{problem}.*--time-columns.*none"):
         list_clips()
     assert [clip.sha256 for clip in list_clips("none").values()] == [
         video.sha256 for video in list_videos(Path("clips"))

@@ -17,13 +17,16 @@ from typing import Final, NamedTuple
 
 from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.messages import format_count, format_examples, inform, warn_once
+from demo_t2v.core.progress import report_phase
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.folder import get_media_type
-from demo_t2v.data.pairing import AmbiguityError, PairingOptions
+from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
 from demo_t2v.data.pairing.finder import VideoFinder
 from demo_t2v.data.pairing.folder_tables import is_likely_table, list_tables
 from demo_t2v.data.pairing.pairs import SeveralTablesError
-from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns, read_records
+from demo_t2v.data.pairing.rules import is_plain_list
+from demo_t2v.data.pairing.tables import SAMPLE_ROWS, collect_columns, read_records
+from demo_t2v.data.tables import TableRow
 from demo_t2v.data.video.sampling import TimeRange
 
 IMAGE_FOLDER_FPS: Final = 8.0
@@ -89,15 +92,15 @@ def read_table_clips(table: ClipTable) -> dict[TableClip, set[str]]:
         return {}
     listed = [row for row in range(len(rows)) if _is_listed(rows, row)]
     clips: dict[TableClip, set[str]] = {}
-    with rows.bad.defer_limit():
+    with rows.bad.defer_limit(), report_phase("locating the time ranges", len(listed)) as advance:
         for row, clip in _locate_clips(rows, listed):
+            advance(1)
             clips.setdefault(clip, set()).add(rows.get_prompts(row)[0])
     if rows.bad.exceeds_limit():
         raise ClipError(
             f"{table.folder}: The table has {format_count(rows.bad.num_failed, 'unusable row')}: "
             f"{rows.bad.format_examples()}.",
-            remedy="Fix these rows, name other columns or another unit with --time-columns, or "
-            f"{_WHOLE_VIDEOS}.",
+            remedy=rows.bad.advise() or f"Fix these rows, or {_WHOLE_VIDEOS}.",
         )
     if not rows.bad.num_failed and not any(clip.part for clip in clips):
         inform(f"Using whole videos in {table.folder}, since no time range selects a part of one.")
@@ -165,7 +168,7 @@ def _open_rows(table: ClipTable) -> VideoClips | None:
     if not timed and not is_declared:
         return None
     try:
-        return _open_captioned_rows(table, has_fallback=bool(timed)) or _open_times(table, timed)
+        return _open_captioned_rows(table, timed) or _open_times(table, timed)
     except ClipError as error:
         if isinstance(error, SeveralTablesError):
             error.remedy = f"Keep only one of them in the folder, or {_WHOLE_VIDEOS}."
@@ -174,12 +177,16 @@ def _open_rows(table: ClipTable) -> VideoClips | None:
         raise
 
 
-def _open_captioned_rows(table: ClipTable, has_fallback: bool) -> VideoClips | None:
+def _open_captioned_rows(table: ClipTable, timed: Sequence[Path]) -> VideoClips | None:
     """Return the rows that training would use, or None if it would find no usable captions."""
     try:
         rows = _open(table)
+    except SeveralTablesError:
+        if _open_times(table, timed):
+            raise
+        return None
     except ClipError as error:
-        if not has_fallback or _is_question(error) or isinstance(error, SeveralTablesError):
+        if not timed or _is_question(error):
             raise
         return None
     return rows if any(_is_listed(rows, row) for row in range(len(rows))) else None
@@ -189,7 +196,7 @@ def _open_times(table: ClipTable, files: Sequence[Path]) -> VideoClips | None:
     """Return the rows of the one file that gives these videos ranges, whatever its captions."""
     found = {}
     for file in files:
-        column = _find_text_column(file)
+        column = _find_text_column(_read_sample(file))
         try:
             rows = _open(replace(table, file=file, caption_column=column))
         except ClipError as error:
@@ -212,6 +219,7 @@ def _open(table: ClipTable) -> VideoClips:
         table.file or table.folder,
         table.folder,
         fps=table.fps,
+        repeat_frames=True,  # the command decides how many frames a clip needs
         path_column=table.path_column,
         caption_column=table.caption_column,
         time_columns=table.time_columns,
@@ -226,23 +234,25 @@ def _may_have_ranges(file: Path, time_columns: str | None) -> bool:
     """
     is_json = file.suffix.lower() == ".json"
     try:
-        records = read_records(file, PairingOptions())
-        sample = [*islice(records, SAMPLE_ROWS)]
-        columns = collect_columns(sample)
-        if not sample or columns.keys() >= _RESULT_COLUMNS:
+        sample = _read_sample(file)
+        if is_plain_list(sample) or collect_columns(sample).keys() >= _RESULT_COLUMNS:
             return False
-        options = PairingOptions(None, _find_text_column(file), None, _NO_CAPTION, time_columns)
-        reader = RowReader(str(file), columns, (), options, is_training=True)
         is_config = is_json and len(sample) == 1
-        pairs = reader.read(chain(sample, records))
+        column = _find_text_column(sample)
+        options = PairingOptions(column, column, None, _NO_CAPTION, time_columns)
+        pairs = pair_videos(None, file, options).pairs
         return any(pair.time_range or (pair.unread and not is_config) for pair in pairs)
     except ClipError as error:
         return isinstance(error, AmbiguityError) or not is_json
 
 
-def _find_text_column(file: Path) -> str | None:
+def _read_sample(file: Path) -> list[TableRow]:
+    return [*islice(read_records(file, PairingOptions()), SAMPLE_ROWS)]
+
+
+def _find_text_column(sample: Sequence[TableRow]) -> str | None:
     """Return a column that has letters, to stand in for the captions."""
-    columns = collect_columns([*islice(read_records(file, PairingOptions()), SAMPLE_ROWS)])
+    columns = collect_columns(sample)
     with_letters = (
         name for name, cells in columns.items() if re.search(r"[^\W\d]", str(cells[0] or ""))
     )
