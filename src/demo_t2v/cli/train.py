@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -19,7 +20,7 @@ from demo_t2v.config.field_types import check_device
 from demo_t2v.config.metavars import OverridesMetavar, PathMetavar
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.launch import get_rank, get_world_size
 from demo_t2v.core.limits import MAX_MINUTES
 from demo_t2v.core.nodes import join_nodes
 from demo_t2v.core.shell import join_command
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from demo_t2v.training.settings import RunRequest
 
 _EXAMPLES: Final = """Examples:
+
+demo-t2v train --clips my-clips --dry-run
 
 demo-t2v train --clips my-clips --name my-motion --steps 400
 
@@ -91,6 +94,14 @@ def train(
             help="Checkpoint to resume from: auto uses the latest, none starts over.",
         ),
     ] = "auto",
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Train nothing. List each row's frames, caption and status in dry-runs/NAME.csv, "
+            "and show some clips in dry-runs/NAME.jpg.",
+        ),
+    ] = False,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each log record as a line of JSON.")
     ] = False,
@@ -143,6 +154,8 @@ def train(
         device = check_device(device)
     except ValueError as error:
         raise ConfigError(f"--device: {error}") from None
+    if dry_run and get_rank() != 0:  # the data is the same for any number of processes
+        return
     layout = {
         "caption": caption,
         "captions": captions,
@@ -170,14 +183,23 @@ def train(
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
         with reserve_stdout() as report, dtype_advice, use_device(device):
             records = report if as_json else None
-            if clips is not None:
+            if dry_run:
+                with progress_bar("starting", None):
+                    from demo_t2v.cli.dry_run import show_from_scratch_data, show_recipe_data
+            if clips is not None and dry_run:
+                show_from_scratch_data(clips, name, minutes, overrides, records)
+            elif clips is not None:
                 train_from_scratch(clips, name, minutes, overrides, records)
             elif recipe is not None:
                 from demo_t2v.training.recipe.config import Recipe
 
-                train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
+                if dry_run:
+                    show_recipe_data(Recipe.read(recipe, overrides), records)
+                else:
+                    train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
-    join_nodes()  # one node may lack the device, the config or the clips
+    if not dry_run:
+        join_nodes()  # one node may lack the device, the config or the clips
     with reserve_stdout() as report, dtype_advice, use_device(device), ExitStack() as stack:
         with progress_bar("starting", None):
             from demo_t2v.cli.training_display import show_training
@@ -189,9 +211,11 @@ def train(
 
             source = {"--config": config, "--clips": clips, "--name": name, "--model": model}
             if clips is not None and config is None:
-                stack.enter_context(lora_config.discard_rejected_config(clips, name))
+                drafts = Path(stack.enter_context(TemporaryDirectory())) if dry_run else None
+                if not dry_run:
+                    stack.enter_context(lora_config.discard_rejected_config(clips, name))
                 config = lora_config.write_lora_config(
-                    clips, name, model, overrides, resume == "none"
+                    clips, name, model, overrides, resume == "none", drafts
                 )
                 implied = [format_override("train_dataset.folder", str(clips))]
             elif config is None or (clips, name, model) != (None, None, None):
@@ -204,6 +228,11 @@ def train(
             request = load_run(config, [*implied, *overrides], parse_resume(resume))
             if clips and (previews := lora_config.list_preview_overrides(request.config)):
                 request = load_run(config, [*implied, *previews, *overrides], parse_resume(resume))
+        if dry_run:
+            from demo_t2v.cli.dry_run import show_config_data
+
+            show_config_data(request, report if as_json else None)
+            return
         try:
             show_training(request, clips, config, report if as_json else None)
         except RunConflictError as error:

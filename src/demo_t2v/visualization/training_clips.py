@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from PIL import Image
+
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.folder import SHEET_COMMENT
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
+from demo_t2v.training.data.sheet_clips import SheetClip, sample_sheet_clips
 from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
-from demo_t2v.visualization.grids import draw_captioned_strips, sample_thumbnails
+from demo_t2v.visualization.grids import (
+    CAPTION_WIDTH,
+    FRAME_HEIGHT,
+    GAP,
+    make_image_grid,
+    sample_thumbnails,
+)
+from demo_t2v.visualization.labels import fit_labels
+from demo_t2v.visualization.text import LINE_HEIGHT, count_label_lines, draw_label
 
-_ROWS: Final = 12
+_ORIGIN_WIDTH: Final = 220
+"""Width in pixels of the column with each clip's row, time and file."""
 
 
 def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> list[str]:
-    """Save a JPEG contact sheet of up to 12 training clips with their captions.
+    """Save a JPEG contact sheet of up to 12 training clips with their origins and captions.
 
     The clips are sampled evenly from the first dataset and preprocessed as in training. Nothing is
     written if the dataset is streamed from shards.
@@ -33,12 +45,31 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> list[str]:
     if isinstance(dataset, ShardsDatasetConfig):
         return []
     source = open_clip_source(config, dataset)
-    seed = derive_epoch_seed(dataset.data_seed, 0)
-    indices = get_evenly_spaced_indices(len(source), min(len(source), _ROWS))
-    clips = (source.clip(index, seed) for index in indices)
-    # The dataset replaces an unreadable video with another clip, which can produce duplicates.
-    unique = {(clip.key, clip.caption): clip for clip in clips}
-    rows = [(clip.caption, sample_thumbnails(clip.frames)) for clip in unique.values()]
+    clips = sample_sheet_clips(source, derive_epoch_seed(dataset.data_seed, 0))
     with atomic_write(file) as partial:
-        draw_captioned_strips(rows).save(partial, "JPEG", quality=90, comment=SHEET_COMMENT)
-    return [caption for caption, _ in rows]
+        save_clip_sheet(clips, partial)
+    return [clip.caption for clip in clips]
+
+
+def save_clip_sheet(clips: Sequence[SheetClip], file: Path) -> None:
+    """Save one row per clip as a JPEG: its origin, its caption and evenly spaced frames."""
+    rows = [
+        [_draw_origin(clip.origin), _draw_caption(clip.caption), *sample_thumbnails(clip.frames)]
+        for clip in clips
+    ]
+    sheet = make_image_grid(rows or [[_draw_caption("No row gives a clip.")]], gap=GAP)
+    sheet.save(file, "JPEG", quality=90, comment=SHEET_COMMENT)
+
+
+def _draw_origin(lines: Sequence[str]) -> Image.Image:
+    label = Image.new("RGB", (_ORIGIN_WIDTH, FRAME_HEIGHT), "white")
+    top = (FRAME_HEIGHT - len(lines) * LINE_HEIGHT) // 2
+    for number, line in enumerate(lines):
+        text = draw_label(fit_labels([line], _ORIGIN_WIDTH, 1)[0], _ORIGIN_WIDTH, LINE_HEIGHT)
+        label.paste(text, (0, top + number * LINE_HEIGHT))
+    return label
+
+
+def _draw_caption(caption: str) -> Image.Image:
+    (text,) = fit_labels([caption], CAPTION_WIDTH, count_label_lines(FRAME_HEIGHT))
+    return draw_label(text, CAPTION_WIDTH, FRAME_HEIGHT)

@@ -96,10 +96,14 @@ class DecodedClips:
     def __len__(self) -> int:
         return int(self._ends[-1])
 
+    def iter_clip_segments(self) -> Iterator[Segment]:
+        """Yield the segment of each clip."""
+        for segment, count in zip(self.segments, np.diff(self._ends, prepend=0), strict=True):
+            yield from [segment] * int(count)
+
     def iter_keys(self) -> Iterator[str]:
         """Yield the key of each clip's source video."""
-        for segment, count in zip(self.segments, np.diff(self._ends, prepend=0), strict=True):
-            yield from [segment.key] * int(count)
+        return (segment.key for segment in self.iter_clip_segments())
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
         """Sample a clip from the segment that `index` refers to, starting at a random frame."""
@@ -125,6 +129,12 @@ def read_index(folder: Path) -> tuple[int, list[Segment]]:
     return index["resolution"], [Segment(**segment) for segment in index["segments"]]
 
 
+def list_decoding_order(videos: VideoClips) -> list[int]:
+    """Return the rows in the order in which `decode_videos` stores their first segments."""
+    rows: list[int] = np.random.default_rng(0).permutation(len(videos)).tolist()
+    return rows
+
+
 def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.inf) -> None:
     """Decode a dataset at the resolution of `videos.sampling` and write it to `folder` atomically.
 
@@ -136,8 +146,7 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
         ClipError: If no video is usable or too many are unusable.
     """
     deadline, side = time.monotonic() + max_seconds, videos.sampling.resolution
-    rows = np.random.default_rng(0).permutation(len(videos))
-    unopened, opened = deque(rows.tolist()), deque[tuple[int, _Segments]]()
+    unopened, opened = deque(list_decoding_order(videos)), deque[tuple[int, _Segments]]()
     segments: list[Segment] = []
     count, has_video = 0, False
     with atomic_write(folder) as partial:

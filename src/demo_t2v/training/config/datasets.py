@@ -105,7 +105,7 @@ class StoredDatasetConfig(VideoDatasetConfig):
     """Options for datasets of captioned videos on disk, which may include unusable videos."""
 
     max_bad_share: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Fail if more than this fraction of the videos is unusable. Each time range counts as a video,
+    """Fail if more than this fraction of the videos is unusable. Each time range counts separately,
     and missing files are not counted."""
 
 

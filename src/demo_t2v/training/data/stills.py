@@ -35,6 +35,18 @@ def open_frame_samples(
     """Open `train_dataset` as a source of one-frame samples, or return None if it is not set.
 
     With `all_shards`, every rank streams the same samples as a single process would.
+    """
+    if (loading := make_frame_config(config)) is None:
+        return None
+    extractor = FeatureExtractor([FRAMES])
+    if all_shards and isinstance(shards := loading.datasets[0], ShardsDatasetConfig):
+        return StreamedSamples(open_stream(loading, shards, shards.folder), extractor, world=1)
+    return open_uncached_samples(loading, extractor)
+
+
+def make_frame_config(config: SingleFrameTrainConfig) -> DenoiserTrainConfig | None:
+    """Return the config that loads one-frame clips, or None if `train_dataset` is not set.
+
     Raises ConfigError for dataset options that only the denoiser task supports.
     """
     if config.train_dataset is None:
@@ -57,10 +69,7 @@ def open_frame_samples(
                     f"`train_dataset.{key}` is only supported by the denoiser task. Remove this "
                     "key."
                 )
-    extractor = FeatureExtractor([FRAMES])
-    if all_shards and isinstance(shards := loading.datasets[0], ShardsDatasetConfig):
-        return StreamedSamples(open_stream(loading, shards, shards.folder), extractor, world=1)
-    return open_uncached_samples(loading, extractor)
+    return loading
 
 
 def stack_frames(samples: Sequence[Sample]) -> Tensor:
