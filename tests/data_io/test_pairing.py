@@ -348,10 +348,8 @@ def test_conventional_columns_keep_their_precedence(tmp_path: Path) -> None:
     """These tables loaded in version 0.5, and must give the same clips."""
     table = csv(",video,control,caption,motion", "0,a.mp4,c.mp4,@,0.5", "1,b.mp4,d.mp4,@,1.5")
     build(tmp_path, "a.mp4 rejected/b.mp4 c.mp4 d.mp4 0.mp4 1.mp4", {"a.csv": table})
-    assert [*pair_videos(tmp_path).pairs] == [
-        Pair("a.mp4", (DOG,), row=1),
-        Pair("b.mp4", (CAT,), row=2),
-    ]
+    pairs = [pair.drop_origin() for pair in pair_videos(tmp_path).pairs]
+    assert pairs == [Pair("a.mp4", (DOG,)), Pair("b.mp4", (CAT,))]
     assert "--path-column selects `control`" in pair_videos(tmp_path).describe()
 
 
@@ -493,9 +491,8 @@ def test_folders_of_different_sizes_may_share_one_caption(tmp_path: Path) -> Non
 
 def test_content_and_motion_make_up_a_missing_caption(tmp_path: Path) -> None:
     build(tmp_path, "a.mp4", {"a.csv": "file,content,motion\na.mp4,a dog,runs"})
-    assert [*pair_videos(tmp_path).pairs] == [
-        Pair("a.mp4", ("a dog runs",), "a dog", "runs", row=1)
-    ]
+    pairs = [pair.drop_origin() for pair in pair_videos(tmp_path).pairs]
+    assert pairs == [Pair("a.mp4", ("a dog runs",), "a dog", "runs")]
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,11 @@ def write_sample(folder, video, fields):
 
 def assert_same_clips(file, ranges=RANGES, columns="start,end"):
     """Compare the clips and errors of the shards with the source's. Return which rows are cut."""
-    with patch.object(RangeCuts, "check_range"):  # earlier releases packed impossible ranges too
+
+    def keep_range(cuts, row, *_):  # earlier releases packed impossible ranges too
+        return cuts._clips.get_time_range(row)
+
+    with patch.object(RangeCuts, "resolve_range", keep_range):
         clips = pack(file, ranges, columns)
     stream = ShardedClips(file.with_name("shards"), resolution=32, max_bad_share=1)
     for epoch, (frames, fps) in enumerate(SAMPLINGS):

@@ -1,15 +1,18 @@
 """Tables with start and end times give clips from inside each range."""
 
 import json
+import shutil
 from contextlib import nullcontext
+from fractions import Fraction
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 
-from demo_t2v.core.errors import ClipError
+from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos
+from demo_t2v.data.clips.range_cuts import parse_range
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.data.pairing import pair_videos
@@ -57,6 +60,11 @@ TABLES = [
     "file,start_frame,end_frame,caption / @,0,24,night / @,24,60,day",
     "file,start_ms,end_ms,caption / @,0,3000,night / @,3000,7500,day",
     "file,Start (ms),End (ms),caption / @,0,3000,night / @,3000,7500,day",
+    "file,startMsec,endMsec,caption / @,0,3000,night / @,3000,7500,day",
+    "file,STARTFRAME,STOPFRAME,caption / @,0,24,night / @,24,60,day",
+    "file,start_frame_idx,end_frame_idx,caption / @,0,24,night / @,24,60,day",
+    "file,start (mm:ss),end (mm:ss),caption / @,0:00,0:03,night / @,0:03,0:07,day",
+    "file,start_in_seconds,end_in_seconds,caption / @,0,3,night / @,3,7.5,day",
     "file,start_time_rel,end_time_rel,caption / @,0,3,night / @,3,7.5,day",
     "file,clip_start,clip_end,caption / @,0,3,night / @,3,7.5,day",
     "file,narration_start_sec,narration_end_sec,caption / @,0,3,night / @,3,7.5,day",
@@ -101,8 +109,11 @@ def test_segments_buckets_decoded_clips_and_shards_keep_the_ranges(open_table, t
         ("2,9.5", range(60)),  # the clip is already cut
         ("2,9.3", range(60)),
         ("5,15", range(60)),
-        ("600,603", range(60)),
-        ("0,0", range(60)),
+        ("600,609", range(60)),  # within 25%
+        ("600,606.2", range(60)),
+        ("1,7", range(8, 56)),  # within 25%, but inside the video
+        ("1.5,7.8", range(12, 60)),  # the end is only rounded up
+        ("6,10", range(48, 60)),
         (",", range(60)),
         ("NA,NA", range(60)),
         ("0,-1", range(60)),
@@ -117,6 +128,51 @@ def test_single_range_applies_unless_the_clip_is_already_cut(open_table, times, 
     videos = open_table(f"file,start,end,caption / @,{times},day")
     assert videos.read_metadata(0).frames == len(frames)
     assert sample(videos)["day"] <= {*frames}
+
+
+@pytest.mark.parametrize("times", ["600,603", "600,611", "100,132", "600,", "0,0"])
+def test_range_outside_its_video_is_no_evidence_of_a_cut(open_table, times):
+    with pytest.raises(ClipError, match="empty or outside"):
+        open_table(f"file,start,end,caption / @,{times},day").check_videos()
+
+
+@pytest.mark.parametrize(
+    ("others", "option", "frames"),
+    [
+        (["600,607.5"] * 4, None, [60, 60, 16]),
+        (["600,607.5"] * 4, "start,end:s", [None, 12, 16]),
+        (["600,607.5"] * 3, None, [None, 12, 16]),  # only half are cut
+        (["600,607.5", "600,609", "0,7.5", "30,36.5"], None, [60, 60, 16]),
+    ],
+)
+def test_range_past_its_video_counts_as_cut_if_most_videos_are(
+    open_table, tmp_path, others, option, frames
+):
+    rows = ["600,630", "6,9", "2,4", *others]
+    for number in range(len(rows)):
+        shutil.copy(tmp_path / "film.mp4", tmp_path / f"{number}.mp4")
+    lines = [f"{number}.mp4,{times},clip {number}" for number, times in enumerate(rows)]
+    table = " / ".join(["file,start,end,caption", *lines, "gone.mp4,1,2,a"])
+    videos = open_table(table, time_columns=option, max_bad_share=1)
+    for row, count in enumerate(frames):
+        with pytest.raises(VideoError) if count is None else nullcontext():
+            assert videos.read_metadata(row).frames == count
+    write_shards(videos, tmp_path / "shards")
+    packed = find_frames(ShardedClips(tmp_path / "shards", **SIZE))
+    assert ("clip 0" in packed) == (frames[0] is not None)
+    assert packed["clip 2"] <= {*range(16, 32)}
+
+
+@pytest.mark.parametrize(
+    ("stored", "frames"),
+    [
+        ("[600, 603, false, false]", range(60)),
+        ("[5, 8.5, false, false]", range(40, 60)),
+        ("[5, 15, false, false, true]", range(40, 60)),
+    ],
+)
+def test_samples_of_older_shards_keep_their_frames(stored, frames):
+    assert parse_range(stored).locate(60, Fraction(8)) == frames
 
 
 @pytest.mark.parametrize("times", ["20,30", "5,4", "soon,4"])
@@ -168,7 +224,7 @@ def test_zero_to_minus_one_is_the_whole_video(open_table, column, cell):
     [
         ("start,duration", "2,2", 16),
         ("start_time,duration", "2,7.5", 60),  # the clip is already cut
-        ("start_time,duration", "600,3", 60),
+        ("start_time,duration", "600,7", 60),
         ("start_time,duration", "2024-05-01 10:00,3", 60),
         ("start_time,duration", ",3", 60),
         ("duration", "3", 60),
@@ -188,10 +244,29 @@ def test_duration_needs_a_start_column_and_no_end_column(open_table, columns, ce
         *("9:30 AM", "2019-03", "14:32:10Z", "14:32:10+02:00"),
     ],
 )
-def test_rows_with_dates_are_used_whole(open_table, date):
+def test_rows_with_dates_are_used_whole_unless_other_rows_have_ranges(open_table, date):
     dated = f"file,start,end,caption / @,{date},{date},day"
-    for table in (dated, f"{dated} / @,0,3,night"):
-        assert open_table(table).read_metadata(0).frames == 60
+    assert open_table(dated).read_metadata(0).frames == 60
+    assert open_table(f"{dated} / @,0,3,night").has_unreadable_range(0)
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "timestamp / @,a,20-24 / @,b,9-Apr",
+        "timestamp / @,a,20-24 / @,b,2027-04-09 00:00:00",
+        f"timestamp{' / @,a,' * 1000} / @,a,20-24 / @,b,4/9/2027",
+        "start,end / @,a,1900-01-01 00:00:02,1900-01-01 00:00:04",
+        "start,end / @,a,1/0/1900 0:00:02,1/0/1900 0:00:04",
+        "start,duration / @,a,30.12.1899 00:00:02,2",
+        "timestamp / @,a,1899-12-31T00:00:02",
+    ],
+    ids=lambda table: table[-40:],
+)
+def test_time_that_became_a_date_makes_its_row_unusable(open_table, table):
+    videos = open_table(f"file,caption,{table}")
+    with pytest.raises(ClipError, match="format the column as text"):
+        videos.get_video(len(videos) - 1)
 
 
 @pytest.mark.parametrize(
@@ -217,7 +292,7 @@ def test_keys_after_the_sampled_records_are_read(open_table, option):
     assert [videos.read_metadata(row).frames for row in (0, 1000)] == [60, 24]
 
 
-@pytest.mark.parametrize("cell", ["0m2s-0m4s", "2", "[-8, 30]", "soon"])
+@pytest.mark.parametrize("cell", ["0m2s-0m4s", "2", "[-8, 30]", "soon", "[1, 2, 4, 6]"])
 def test_faulty_cell_in_a_column_of_ranges_makes_its_row_unusable(open_table, cell):
     videos = open_table(f"file;timestamp;caption / @;{cell};day / @;0-3;night")
     assert [videos.has_unreadable_range(row) for row in (0, 1)] == [True, False]
@@ -245,7 +320,7 @@ def test_unreadable_range_of_a_missing_video_does_not_count(open_table):
         ("In Point, Out Point:ms", "in_point;out-point", "0;3000", "3000;7500"),
         ("a,b:us", "a;b", "0;3000000", "3000000;7500000000"),
         ("a+b:frames", "a;b", "0;24", "24;12"),
-        ("a,clip_length:s", "a;clip_length", "0;3", "3;2"),
+        ("a,frames:frames", "a;frames", "0;24", "24;60"),
         ("a:frames", "a", "0:24", "24:-1"),
         ("a:s", "a", "0:3", "3:07"),
         ("a:s", "a", "['0:00', '0:03']", "0:03-0:07"),

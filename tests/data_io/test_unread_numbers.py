@@ -4,15 +4,20 @@ import csv
 import json
 import re
 import shlex
+from contextlib import nullcontext
 from fractions import Fraction
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from PIL import Image
 
 from demo_t2v.core.errors import ClipError
+from demo_t2v.core.shell import join_command
 from demo_t2v.data.clips import VideoClips
-from demo_t2v.data.pairing import pair_videos, unread_numbers
-from demo_t2v.data.pairing.pairs import UnreadNumbers
+from demo_t2v.data.pairing import pair_videos, unread_numbers, video_samples
+from demo_t2v.data.pairing.row_numbers import UnreadColumns
+from demo_t2v.data.pairing.unread_numbers import UnreadNumberCheck
 from helpers.in_process import run
 from helpers.numbered_videos import write_numbered
 from helpers.program import assert_one_line
@@ -45,7 +50,7 @@ DATASETS = {  # each header with invented cells, whose range is 8 to 12 s, and t
         ["long.mp4", "a boat", 40, 16, 16, 1.0, 256, 2.0],
         WHOLE,
     ),
-    "AudioCaps": ("audiocap_id,youtube_id,start_time,caption", [91, "long", 130, "a boat"], WHOLE),
+    "AudioCaps": ("audiocap_id,youtube_id,start_time,caption", [91, "long", 130, "a boat"], "none"),
     "Panda-70M": (
         "videoID,url,timestamp,caption,matching_score,desirable_filtering,shot_boundary_detection",
         ["long", URL, [[*CLOCK]], ["a boat"], [0.47], ["desirable"], [[[*CLOCK]]]],
@@ -203,7 +208,16 @@ def test_public_dataset_with_long_videos(folder, tmp_path, name, extension):
         ("from_frame_id,to_frame_id", [16, 24], "from_frame_id,to_frame_id:frames"),
         ("start_us,end_us", [8 * 10**6, 12 * 10**6], "start_us,end_us:us"),
         ("window_ms", [[8000, 12000]], "window_ms:ms"),
-        *(("span", [cell], "span:s") for cell in ("8:12", "08:12")),
+        ("onset,offset", [8, 12], "onset,offset:s"),
+        ("t0,t1", [8, 12], "t0,t1:s"),
+        ("a,b", [8000, 12000], "a,b:ms"),
+        ("start,stop_at_step", [8, 12], "start,stop_at_step:s"),
+        ("start_idx,end_idx", [16, 24], "start_idx,end_idx:frames"),
+        (
+            "Begin Time - ss.msec,End Time - ss.msec",
+            [8, 12],
+            "begin_time_ss.msec,end_time_ss.msec:s",
+        ),
         *(("x", [cell], "x:s") for cell in ("8 to 12", "8s-12s", "(8, 12)", "8|12", ["8", "12"])),
         ("key_frames", ["16-24"], "key_frames:frames"),
         ("frames", ["16:24"], "frames:frames"),
@@ -213,13 +227,15 @@ def test_public_dataset_with_long_videos(folder, tmp_path, name, extension):
 def test_offered_answers_work(open_rows, columns, cells, answer):
     with pytest.raises(ClipError, match=r"row 1.*long\.mp4 lasts 20\.0 s.*` is ") as error:
         open_rows(columns, cells)
-    assert list_answers(error.value) == [answer, "none"]
+    first, *_, last = list_answers(error.value)
+    assert (first, last) == (answer, "none")
+    assert f"{join_command(['--time-columns', answer])}` gives 8 to 12 s" in str(error.value)
     assert open_rows(columns, cells, time_columns=answer).get_time_range(0)[:2] in {
         (8, 12),
         (16, 24),
     }
     assert not open_rows(columns, cells, time_columns="none").has_time_ranges
-    assert not open_rows(re.sub(r"(\w+)", r"ignored_\1", columns), cells).has_time_ranges
+    assert not open_rows(re.sub(r"([^,]+)", r"ignored_\1", columns), cells).has_time_ranges
 
 
 @pytest.mark.parametrize(
@@ -229,7 +245,7 @@ def test_offered_answers_work(open_rows, columns, cells, answer):
         ("start_micro_sec,end_micro_sec", [1_500_000_000, 1_600_000_000]),
         ("start_time_ns,end_time_ns", [8 * 10**9, 12 * 10**9]),
         ("a,b", [0, 20]),
-        ("a,duration", [0, 4]),
+        ("start (%),end (%)", [10, 15]),
         ("start_frame,duration", [0, 4]),
         *(("x", [cell]) for cell in ("0m2s-0m4s", "from 2 to 4", "2 sec - 4 sec")),
         ("x", ["[np.float64(2.0), np.float64(4.0)]"]),
@@ -271,7 +287,15 @@ def test_two_numbers_in_any_form_ask(open_rows, columns, cells):
         ("aesthetic,clip_score_mean,caption_index,duration", [5.1, 0.3, 1, 20]),
         ("runtime,videoDuration,frameCount,video_frames", ["0:20", 20, 40, 40]),
         ("Unnamed: 0,duration", [3, 20]),
-        *(("start_time", [start]) for start in (0, 0.023, "N/A", "2:10")),
+        *(("start_time", [start]) for start in (0, 0.023, "N/A", "0:00:00.02", -1)),
+        ("start_ms", [23]),
+        ("a,duration", [3, 4]),
+        ("start_frame,duration_in_seconds", [0, 20]),
+        ("frames,seconds", [40, 20]),
+        ("frame_rate,frame_width,time_score,frames_per_second", [2, 16, 0.9, 2]),
+        ("text_to_video_score,filesize,youtubeid,start_date", [0.9, 1234, 77, 20240501]),
+        ("weekend", [2]),
+        ("t5_tokens", [12]),
         ("start_frame", [1]),
     ],
 )
@@ -285,27 +309,29 @@ def test_other_content_runs_whole(open_rows, columns, cells):
         ("limit", "a,b", [[1, 3]], None),
         ("limit", "a,b", [[1, 3], [1, 3]], None),
         ("limit", "a,b", [[0, 5], [0, 2]], "different numbers"),
-        ("limit", "a,b", [[0, 3], [3, 9]], "different numbers"),
-        ("limit", "from,to", [[1, 3]], "start that lies inside"),
-        ("limit", "window_ms", [[[1000, 3000]]], "start that lies inside"),
-        ("limit", "from,to", [[30, 35]], None),
-        ("limit", "window", [[[0, 5]]], None),
-        ("limit", "a_ms,b_ms", [[0, 2000], [2000, 4000]], "different numbers"),
-        ("limit", "frame_idx", [["0:8"], ["0:10"]], "different numbers"),
-        ("short", "age,num_frames", [["3-4", 4], ["3-5", 4]], None),
-        ("long", "from,to", [[8, ""]], "start that lies inside"),
-        ("long", "t1,t2", [[8, ""]], "start that lies inside"),
-        ("long", "from", [[8]], None),
-        ("short", "annotator_age", [["18-24"], ["25-34"]], None),
-        ("short", "ratings", [[[3, 4]], [[4, 5]]], None),
-        ("short", "age_range,x", [["0-1", 900], ["1-2", 900]], "different numbers"),
+        ("limit", "a,b", [[30, 35]] * 30 + [[40, 45]], "different numbers"),
+        ("short", "annotator_age", [["18-24"], ["25-34"]], "different numbers"),
         ("gone", "a,b", [[8, 12]], None),
-        ("long", "annotator", [[1], [2]], None),
-        ("long", "start_time", [[8]], "start that lies inside"),
-        ("long", "start_idx", [[30]], "start that lies inside"),
-        ("short", "start_time,length", [["0:01", 1]], "start that lies inside"),
-        ("long", "start_time", [[30], [40]], "different times"),
-        ("long", "timestamp", [[0], [3]], "different times"),
+        ("gone", "from,to", [[8, 12]], None),
+        ("long", "annotator,clip_id,caption_index", [[1, 1, 1], [2, 2, 2]], None),
+        ("limit", "from,to", [[1, 3]], "from,to:s` gives 1 to 3 s"),
+        ("limit", "window_ms", [[[1000, 3000]]], "window_ms:ms` gives 1 to 3 s"),
+        ("limit", "from,to", [[30, 35]], "No option"),
+        ("limit", "start_time,end", [[0, 2]], "start_time,end:s` gives 0 to 2 s"),
+        (
+            "limit",
+            "start_frame,duration",
+            [[0, 4]],
+            r"start_frame\+duration:frames` gives 0 to 2 s",
+        ),
+        ("limit", "start_frame,duration", [[0, 10]], None),
+        ("limit", "offset,length", [[0, 5.2]], None),
+        ("limit", "seconds", [[2]], "only a start"),
+        ("limit", "from,to", [["1900-01-01 00:00:01", "1900-01-01 00:00:03"]], "No option"),
+        ("long", "from,to", [[8, ""]], "from,to:s` gives 8 to 20 s"),
+        ("long", "timestamp", [[0], [3]], "row 2.*only a start"),
+        ("long", "timestamp", [["1,5"]], "lasts 20"),
+        ("short", "end_time", [[1]], "only an end"),
     ],
 )
 def test_question_depends_on_the_video(open_rows, video, columns, rows, reason):
@@ -314,6 +340,63 @@ def test_question_depends_on_the_video(open_rows, video, columns, rows, reason):
     else:
         with pytest.raises(ClipError, match=reason):
             open_rows(columns, *rows, video=video)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "start_time",
+        "startTicks",
+        "onset",
+        "time",
+        "time_sec",
+        "second",
+        "t",
+        "frame",
+        "frame_index",
+    ],
+)
+def test_one_time_asks_for_an_end_column(open_rows, name):
+    with pytest.raises(ClipError, match=r"only a start.*add an end column") as error:
+        open_rows(f"{name},take", [30, 40], video="short")
+    assert list_answers(error.value) == ["START,END:UNIT", "none"]
+
+
+@pytest.mark.parametrize(("video", "asks"), [("long", True), ("short", False)])
+def test_one_number_asks_in_a_table_without_a_header(folder, tmp_path, video, asks):
+    table = write_table(tmp_path / "a.csv", [video, 1, "a boat"], [["limit", 3, "a dog"]])
+    with pytest.raises(ClipError, match=r"row 1.*only a start") if asks else nullcontext():
+        VideoClips(table, folder)
+
+
+@pytest.mark.parametrize("name", ["timestamp", "span", "x"])
+@pytest.mark.parametrize("cell", ["01:12", "8:12", ["01:12"]])
+def test_question_does_not_offer_to_split_a_clock_time(open_rows, name, cell):
+    with pytest.raises(ClipError) as error:
+        open_rows(name, [cell])
+    assert list_answers(error.value) == ["START,END:UNIT", "none"]
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells", "answers"),
+    [
+        ("from,to", [8, 12], ["from,to:s", "from,to:frames"]),
+        ("from,to", [8.5, 12], ["from,to:s"]),
+        ("from,to", [16, 36], ["from,to:frames"]),
+        ("lead_time,annotator,segments", [63.2, 1, [{"start": 8.5, "end": 12}]], ["segments:s"]),
+        ("relevance,take,length", [7, 700, 20], ["START,END:UNIT"]),
+    ],
+)
+def test_question_offers_only_ranges_inside_the_video(open_rows, columns, cells, answers):
+    with pytest.raises(ClipError) as error:
+        open_rows(columns, cells)
+    assert list_answers(error.value) == [*answers, "none"]
+
+
+def test_images_do_not_ask(tmp_path):
+    Image.new("RGB", (16, 16)).save(tmp_path / "a.png")
+    table = write_table(tmp_path / "a.csv", ["file", "text", "frame"], [["a.png", "a boat", 120]])
+    assert len(VideoClips(table, tmp_path)) == 1
 
 
 def test_row_without_a_range_among_others_is_not_answered_with_none(open_rows):
@@ -340,26 +423,34 @@ def test_copies_of_a_table_in_two_formats_count_as_one(tmp_path):
     assert len([*pair_videos(tmp_path).pairs]) == 1
 
 
-@pytest.mark.parametrize(
-    "long", [range(0), range(5900, 6000), range(3000, 3200), range(1, 6000, 2)]
-)
-def test_at_most_200_videos_from_the_whole_table_are_opened(tmp_path, monkeypatch, long):
-    monkeypatch.setattr(unread_numbers, "_MAX_KEPT_ROWS", 1000)
-    monkeypatch.setattr(unread_numbers, "find_video", lambda _, key: Mock(number=int(key)))
+def ask_about_rows(monkeypatch, header, rows, long=()):
+    """Check rows of videos that last 2 s, or 20 s if `long`, and return how many were opened."""
+    monkeypatch.setattr(video_samples, "find_video", lambda _, key: Mock(number=int(key)))
+    monkeypatch.setattr(unread_numbers, "read_stated_seconds", lambda _: None)
     measure = Mock(side_effect=lambda file: (1, 20 if file.number in long else 2, Fraction(1)))
-    check = unread_numbers.UnreadNumberCheck()
-    for number in range(6000):
-        check.add(str(number), UnreadNumbers("row", {"x": "8-12"}, (8, 12), ""))
-    if long:
-        with pytest.raises(ClipError, match="lasts 20"):
-            check.ask(tmp_path, measure, has_ranges=False)
-    else:
-        check.ask(tmp_path, measure, has_ranges=False)
-    assert measure.call_count == 200
+    check, columns = UnreadNumberCheck(), UnreadColumns({name: name for name in header}, (), -1)
+    for number, row in enumerate(rows):
+        check.add(str(number), (f"row {number}", columns, row))
+    check.ask(Path(), measure, has_ranges=False)
+    return measure.call_count
+
+
+@pytest.mark.parametrize("long", [range(5900, 6000), range(3000, 3200), range(1, 6000, 2)])
+def test_at_most_200_videos_from_the_whole_table_are_opened(monkeypatch, long):
+    assert ask_about_rows(monkeypatch, ["x"], [["8-12"]] * 6000) == 200
+    with pytest.raises(ClipError, match="lasts 20"):
+        ask_about_rows(monkeypatch, ["x"], [["8-12"]] * 6000, long)
+
+
+@pytest.mark.parametrize(("header", "usual"), [(["take", "time"], "0"), (["take", "x"], "")])
+def test_one_row_with_numbers_is_found_in_a_long_table(monkeypatch, header, usual):
+    rows = [["1", "8" if number == 7777 else usual] for number in range(10_000)]
+    with pytest.raises(ClipError, match="row 7777"):
+        ask_about_rows(monkeypatch, header, rows, long=[7777])
 
 
 def test_long_table_asks_if_none_of_its_sampled_videos_exists(open_rows, monkeypatch):
-    monkeypatch.setattr(unread_numbers, "_MAX_KEPT_ROWS", 2)
+    monkeypatch.setattr(unread_numbers, "MAX_SAMPLED_ROWS", 2)
     with pytest.raises(ClipError, match="sampled videos are missing"):
         open_rows("a,b", *([n, 12] for n in range(4)), video="gone")
 
@@ -377,6 +468,6 @@ def test_shards_are_written_only_after_an_answer(folder, tmp_path):
     ("columns", "row"), [("start_min,end_min", [0.1, 0.2]), ("range_minutes", ["0.1-0.2"])]
 )
 def test_question_does_not_offer_to_read_minutes_as_seconds(open_rows, columns, row):
-    with pytest.raises(ClipError, match="convert other units") as error:
+    with pytest.raises(ClipError, match="Convert any other unit") as error:
         open_rows(columns, row)
-    assert list_answers(error.value) == ["START,END:s", "none"]
+    assert list_answers(error.value) == ["START,END:UNIT", "none"]

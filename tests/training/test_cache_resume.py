@@ -19,10 +19,13 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.core.signals import StopSignal
 from demo_t2v.data.clips import VideoClips, video_clips
+from demo_t2v.data.clips.cut_videos import FormerTimeRange
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.data.pairing.unread_numbers import UnreadNumberCheck
-from demo_t2v.training.data import chunk_encoder, chunks, samples
+from demo_t2v.training.config_record import ConfigRecord
+from demo_t2v.training.data import cache_writer, chunk_encoder, chunks, samples
 from demo_t2v.training.data.cache_files import read_clips
+from demo_t2v.training.data.cache_staleness import CacheChecker
 from demo_t2v.training.data.cache_writer import CacheWriter
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor
@@ -358,7 +361,7 @@ def downgrade_to_0_28(folder):
         save_file(load_file(file, backend="pread"), file, metadata)
 
 
-@pytest.mark.parametrize(("times", "misread"), [("0,2", 1), ("60,70", 0)])
+@pytest.mark.parametrize(("times", "misread"), [("0,2", 1), ("60,70", 0), ("2.5,11", 0)])
 def test_time_ranges_are_tracked(world, tmp_path, times, misread):
     video, table = add_video(tmp_path / "videos", "a", 30), tmp_path / "table.csv"
     source = {"type": "webvid", "csv_path": str(table), "video_dir": str(video.parent)}
@@ -377,6 +380,76 @@ def test_time_ranges_are_tracked(world, tmp_path, times, misread):
         0,
         1,
     ]
+
+
+def read_as_0_32():
+    """Apply the former rule for videos that are already cut."""
+    return patch.object(video_clips, "TimeRange", FormerTimeRange)
+
+
+class RangeTable:
+    """A table of videos of 10 s, and its feature cache."""
+
+    def __init__(self, world, folder):
+        self.world, self.folder = world, folder
+
+    def write(self, columns, *rows):
+        for number in range(len(rows)):
+            if not (self.folder / f"videos/{number}.mp4").exists():
+                add_video(self.folder / "videos", number, 30)
+        lines = [f"{number},{cells},a car" for number, cells in enumerate(rows)]
+        (self.folder / "table.csv").write_text("\n".join([f"videoid,{columns},name", *lines]))
+
+    def configure(self, option=None):
+        paths = {"csv_path": self.folder / "table.csv", "video_dir": self.folder / "videos"}
+        source = {"type": "webvid", "time_columns": option, "max_bad_share": 1}
+        source |= {key: str(path) for key, path in paths.items()}
+        return configure(self.world, self.folder, source, *SMALL)
+
+    def encode_as_0_32(self):
+        with read_as_0_32(), patch.object(cache_writer, "READER_VERSION", 5):
+            assert encode(self.configure())
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells", "option", "is_kept"),
+    [
+        ("start,end", "60,70", None, True),
+        ("start,end", "2,4", None, True),
+        ("start,end", "6,16.9", None, True),
+        ("start,end", "7,14", None, False),  # it was used whole, and now gives 7 to 10 s
+        ("start,end", "2.5,11", None, False),  # the reverse
+        ("start,end", "100,132", "none", True),
+        ("start,end", "2,4", "none", False),
+        ("start,end", "7,14", "start,end:s", False),
+        ("my_start_time,my_end_time", "100,132", "none", True),
+        ("my_start_time,my_end_time", "2,4", "none", False),
+        ("my_start_time,my_end_time", "2,4", "my_start_time,my_end_time:s", True),
+    ],
+)
+def test_cache_and_run_of_0_32_are_kept_only_with_the_same_frames(
+    world, tmp_path, columns, cells, option, is_kept
+):
+    table = RangeTable(world, tmp_path)
+    table.write("start,end", cells)
+    table.encode_as_0_32()
+    table.configure().log_dir.mkdir(exist_ok=True)
+    ConfigRecord(table.configure(), table.configure(), None, 0).write()
+    table.write(columns, cells)  # 0.32 read both headers alike
+    config = table.configure(option)
+    assert [bool(encode(config)), bool(encode(config))] == [not is_kept, False]
+    if option:
+        record = ConfigRecord(config, config, config.log_dir / "checkpoints/00000002", 2)
+        assert bool(record.list_changes()) != is_kept
+
+
+def test_chunk_is_encoded_again_if_most_videos_are_no_longer_cut(world, tmp_path, monkeypatch):
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 1)
+    table, rows = RangeTable(world, tmp_path), ["7,14", "60,70", "60,70"]
+    table.write("start,end", *rows)
+    encode(table.configure())
+    table.write("start,end", *rows, "2,4", "2,4")
+    assert [*CacheChecker(table.configure()).stale_chunks] == [0, 3, 4]
 
 
 def test_saved_parts_of_another_time_range_are_not_reused(world, tmp_path):

@@ -192,7 +192,7 @@ def _map_prompts_to_captions(
         return {}
     columns = collect_columns(records)
     try:
-        reader = RowReader(str(file), columns, (), options)
+        reader = RowReader(str(file), records, (), options)
     except ClipError:  # `pair_videos` decides whether the file needs this column
         return {}
     texts = ([" ".join(str(cell).split()) for cell in cells] for cells in columns.values())

@@ -10,6 +10,7 @@ import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain, count
 from pathlib import Path
@@ -27,7 +28,11 @@ from demo_t2v.loaders.model_folder import DEFAULT_KEYS
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
 from demo_t2v.training.config.upgrades import upgrade_config
-from demo_t2v.training.data.fingerprints import fingerprint_dataset, fingerprint_path
+from demo_t2v.training.data.fingerprints import (
+    fingerprint_dataset,
+    fingerprint_path,
+    keeps_frames_with_answer,
+)
 from demo_t2v.training.deepspeed_json import SCHEDULE_KEYS, read_deepspeed_config
 from demo_t2v.training.provenance import MODEL_KEYS
 
@@ -105,11 +110,15 @@ def collect_settings(config: TrainConfig, dumped: Mapping[str, Any], step: int) 
     return TrainedSettings(step, values, fingerprints, dict(_fingerprint_datasets(config)))
 
 
-def _fingerprint_datasets(config: TrainConfig) -> Iterator[tuple[str, list[str]]]:
+def _name_datasets(config: TrainConfig) -> Iterator[tuple[str, object]]:
     found = getattr(config, "train_dataset", None)
     datasets = found if isinstance(found, tuple) else (found,)
     for number, dataset in enumerate(datasets):
-        key = f"train_dataset.{number}" if len(datasets) > 1 else "train_dataset"
+        yield f"train_dataset.{number}" if len(datasets) > 1 else "train_dataset", dataset
+
+
+def _fingerprint_datasets(config: TrainConfig) -> Iterator[tuple[str, list[str]]]:
+    for key, dataset in _name_datasets(config):
         if hashes := fingerprint_dataset(dataset):
             yield key, hashes
 
@@ -227,7 +236,21 @@ class ConfigRecord:
         if not self._history:
             return {}
         added = find_added_defaults(self._config, self._history[-1])
-        return list_changes(self._history[-1], self._current, {*ignored, *added})
+        return list_changes(self._accept_answers(), self._current, {*ignored, *added})
+
+    def _accept_answers(self) -> TrainedSettings:
+        """Return the latest settings, with the `time_columns` that have changed no clip."""
+        old, new = self._history[-1], self._current
+        values, datasets = dict(old.values), dict(old.datasets)
+        for key, dataset in _name_datasets(self._config):
+            option = f"{key}.time_columns"
+            is_answer = values.get(option) is None and new.values.get(option) is not None
+            if not is_answer or key not in datasets or key not in new.datasets:
+                continue
+            before, after = datasets[key][0], new.datasets[key][0]
+            if before != after and keeps_frames_with_answer(dataset, before):
+                values[option], datasets[key] = new.values[option], [after, datasets[key][1]]
+        return replace(old, values=values, datasets=datasets)
 
     def write(self) -> None:
         """Record the config, which is about to train. Raises OSError if that fails."""

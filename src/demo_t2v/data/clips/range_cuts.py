@@ -11,9 +11,11 @@ from typing import Final
 
 from demo_t2v.core.errors import ClipError, NewerFormatError, VideoError
 from demo_t2v.data.clips.buckets import VideoMetadata
+from demo_t2v.data.clips.cut_videos import FormerTimeRange
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.cutting import Cut, cut_video
 from demo_t2v.data.video.frame_grids import CutOrigin, VideoTiming
+from demo_t2v.data.video.sampling import TimeRange
 
 _ORIGIN_VERSION: Final = 1
 
@@ -30,17 +32,24 @@ class RangeCuts:
         self._waiting: dict[int, CutOrigin | None] = {}
         self._metadata: dict[str, VideoMetadata | None] = {}
 
-    def check_range(self, row: int, key: str, file: Path) -> None:
-        """Raise VideoError if a row's range is empty or outside its video, as training would."""
+    def resolve_range(self, row: int, key: str, file: Path) -> TimeRange | None:
+        """Return the range to store for a row, or None if it has none or its video is already cut.
+
+        A stored range always applies, because a shard's reader does not see the other rows. Raises
+        VideoError if the range is empty or outside the video, as training would.
+        """
         if not (time_range := self._clips.get_time_range(row)):
-            return
+            return None
         if key not in self._metadata:
             self._metadata[key] = None
             with suppress(VideoError, OSError):  # as for rows without a range, it is not reported
                 self._metadata[key] = self._clips.buckets.read_metadata(file)
         found = self._metadata[key] if time_range.is_uncut else self._metadata.pop(key)
         if found and found.rate:
+            if time_range.is_already_cut(found.frames, found.rate):
+                return None
             time_range.locate(found.frames, found.rate)
+        return time_range._replace(is_uncut=True)
 
     def pop(self, row: int, key: str, file: Path) -> Cut | None:
         """Return a row's cut, or None if the row needs its whole video."""
@@ -62,6 +71,11 @@ class RangeCuts:
         for row, cut in cut_video(file, ranges):
             (self._folder / str(row)).write_bytes(cut.content)
             self._waiting[row] = cut.origin
+
+
+def parse_range(text: str) -> TimeRange:
+    """Read a sample's range. Before 0.33, shards left open whether the video is already cut."""
+    return FormerTimeRange(*json.loads(text))
 
 
 def format_origin(origin: CutOrigin) -> str:

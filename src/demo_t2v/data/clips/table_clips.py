@@ -24,6 +24,7 @@ from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
 from demo_t2v.data.pairing.finder import VideoFinder
 from demo_t2v.data.pairing.folder_tables import is_likely_table, list_tables
 from demo_t2v.data.pairing.pairs import SeveralTablesError
+from demo_t2v.data.pairing.row_numbers import RowNumbers
 from demo_t2v.data.pairing.rules import is_plain_list
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, collect_columns, read_records
 from demo_t2v.data.tables import TableRow
@@ -241,7 +242,10 @@ def _may_have_ranges(file: Path, time_columns: str | None) -> bool:
         column = _find_text_column(sample)
         options = PairingOptions(column, column, None, _NO_CAPTION, time_columns)
         pairs = pair_videos(None, file, options).pairs
-        return any(pair.time_range or (pair.unread and not is_config) for pair in pairs)
+        return any(
+            pair.time_range or (pair.unread and not is_config and RowNumbers(*pair.unread).may_ask)
+            for pair in pairs
+        )
     except ClipError as error:
         return isinstance(error, AmbiguityError) or not is_json
 

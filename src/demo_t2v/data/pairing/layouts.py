@@ -29,6 +29,10 @@ d. The row whose ID, or else position, is the number in the clip's name (`file_n
 then the only one that looks like captions (`columns`). If no column is named like a caption,
 `content` and `motion` are joined. Of several captions, `pairs.choose_caption` samples one.
 
+**Which part of the video?** The range in the columns that the user names, or in columns whose
+words are known (`time_ranges`, `column_words`). Other numbers may cause a question
+(`unread_numbers`).
+
 **What if a clip has no caption?** With a default caption, a clip that is not listed gets its own
 caption file if it has one, and every clip that is left gets the default. Without a default, a clip
 that the table omits is not used, and a missing caption file is an error.

@@ -19,6 +19,7 @@ from demo_t2v.core.messages import quote_value
 from demo_t2v.data.video.sampling import TimeRange
 
 if TYPE_CHECKING:
+    from demo_t2v.data.pairing.row_numbers import UnreadColumns
     from demo_t2v.data.pairing.time_ranges import TimeColumns
 
 QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
@@ -63,15 +64,8 @@ class PairingOptions:
     time_columns: str | None = None
 
 
-class UnreadNumbers(NamedTuple):
-    """The cells with numbers in a row that has no time range, by column."""
-
-    where: str
-    cells: dict[str, str]
-    numbers: tuple[float, ...]
-    """The sorted numbers, if there are enough for a range."""
-    time: str
-    """A column that is named like a time, a start or a range and holds one, if any."""
+UnreadCells = tuple[str, "UnreadColumns", Sequence[Any]]
+"""The location, columns and cells of a row that has no time range. Only a sample is parsed."""
 
 
 class VideoCaptionPair(NamedTuple):
@@ -89,7 +83,7 @@ class VideoCaptionPair(NamedTuple):
     """The part of the video that the captions describe, if the table gives one."""
     problem: str = ""
     """Why the row cannot be read. Such a row counts as unusable."""
-    unread: UnreadNumbers | None = None
+    unread: UnreadCells | None = None
     row: int = 0
     """The row of the table or list, counted from 1 without the header, or 0 if there is none."""
     time_columns: TimeColumns | None = None
@@ -165,18 +159,18 @@ def parse_captions(cell: Any) -> tuple[str, ...]:
 
 def _parse_objects(text: str) -> tuple[str, ...]:
     """Return the captions in the string of an object or of a list of objects."""
-    value = _parse_literal(text)
+    value = parse_literal(text)
     objects = value if isinstance(value, list) else [value]
     return parse_captions([item for item in objects if isinstance(item, dict)])
 
 
 def _parse_string(literal: str) -> str:
     """Decode a JSON or Python string literal."""
-    decoded = _parse_literal(literal) if "\\" in literal else None
+    decoded = parse_literal(literal) if "\\" in literal else None
     return literal[1:-1] if decoded is None else str(decoded)
 
 
-def _parse_literal(text: str) -> Any:
+def parse_literal(text: str) -> Any:
     """Decode a JSON or Python literal, or return None if it is invalid."""
     for parse in (json.loads, ast.literal_eval):
         with suppress(ValueError, SyntaxError, TypeError, RecursionError):

@@ -140,7 +140,9 @@ def _pair_by_name(
     columns = collect_columns(records[:SAMPLE_ROWS])
     problem = f"{file} has no column of video paths"
     if finder is not None:
-        reader = RowReader(str(file), columns, (), options, not finder.has_selected_clips)
+        reader = RowReader(
+            str(file), records[:SAMPLE_ROWS], (), options, not finder.has_selected_clips
+        )
         texts: dict[int, VideoCaptionPair] = {}
         for record in records:
             for pair in reader.read([record]):
@@ -198,7 +200,7 @@ def _check_ids_against_folders(
     if len(videos) == len(pairs):
         return
     try:
-        reader = RowReader(str(file), collect_columns(records[:SAMPLE_ROWS]), (), options)
+        reader = RowReader(str(file), records[:SAMPLE_ROWS], (), options)
     except ClipError:
         return
     texts = list(reader.read(records))

@@ -24,7 +24,7 @@ from demo_t2v.data.pairing.pairs import (
     VideoCaptionPair,
     parse_captions,
 )
-from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns
+from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader
 from demo_t2v.data.tables import TableRow
 
 TEXT_EXTENSIONS: Final = (".caption", ".txt")
@@ -200,7 +200,7 @@ def pair_with_sidecars(
             raise ClipError(str(error)) from None
     if is_json and contents:
         records = [*contents.values()]
-        reader = RowReader(records[0].where, collect_columns(records[:SAMPLE_ROWS]), (), options)
+        reader = RowReader(records[0].where, records[:SAMPLE_ROWS], (), options)
         texts = {c: pair._replace(key=c) for c in contents for pair in reader.read([contents[c]])}
         method += f" ({reader.describe()})"
     else:

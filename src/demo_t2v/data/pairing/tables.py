@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain, islice, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,8 +31,8 @@ from demo_t2v.data.pairing.pairs import (
     VideoCaptionPair,
     parse_captions,
 )
+from demo_t2v.data.pairing.row_numbers import UnreadColumns
 from demo_t2v.data.pairing.time_ranges import RangeReader
-from demo_t2v.data.pairing.unread_numbers import find_unread_numbers, select_unread_columns
 from demo_t2v.data.tables import Columns, TableRow, iter_records, normalize_column_name
 from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
 from demo_t2v.data.tables.records import (
@@ -93,6 +93,11 @@ def _normalize_header(header: Sequence[Any]) -> list[str]:
     ]
 
 
+def _map_to_written_names(header: Sequence[Any]) -> dict[str, str]:
+    """Map each normalized name to the name as written, whose capitals separate its words."""
+    return dict(zip_longest(_normalize_header(header), map(str, header), fillvalue=""))
+
+
 def pair_with_table(
     table: str,
     records: Iterable[TableRow],
@@ -110,12 +115,11 @@ def pair_with_table(
         first = TableRow(f"{table}, row 1", sample[0].header, 1, numbers, merged=sample[0].merged)
         sample = [first, *(_renumber_row(record, numbers) for record in sample)]
         records = (_renumber_row(record, numbers) for record in records)
-    columns = collect_columns(sample)
-    path = choose_path_column(table, columns, finder, options.path_column, probe)
+    path = choose_path_column(table, collect_columns(sample), finder, options.path_column, probe)
     if path is None:
         return None
     is_training = not (finder and finder.has_selected_clips)
-    reader = RowReader(table, columns, path.names, options, is_training)
+    reader = RowReader(table, sample, path.names, options, is_training)
     method = table
     if sample[0].header:
         hint = f"; --path-column selects {format_names(path.rivals)} instead" if path.rivals else ""
@@ -152,17 +156,21 @@ class RowReader:
     def __init__(
         self,
         table: str,
-        columns: Cells,
+        sample: Sequence[TableRow],
         path: Sequence[str],
         options: PairingOptions,
         is_training: bool = False,
     ) -> None:
         self._table, self._path = table, path
+        columns = collect_columns(sample)
         self._needs_captions = options.default_caption is None
         self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
         self._text_parts = [name for name in _PARTS if any(map(is_text, columns.get(name, ())))]
         """In the other parts, only cells with text count, since `motion` may be a score."""
-        self.ranges = RangeReader(columns, options.time_columns if is_training else "none")
+        written: dict[str, str] = {}
+        for header in dict.fromkeys(record.header for record in sample):
+            written |= _map_to_written_names(header)
+        self.ranges = RangeReader(columns, written, options.time_columns if is_training else "none")
         self._keeps_error_rows = is_training and self._needs_captions and bool(path)
 
     def describe(self) -> str:
@@ -183,10 +191,10 @@ class RowReader:
         for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
                 header = record.header
-                names = _normalize_header(header)
-                *folders, path, caption, content, motion = self._find_indices(names)
-                times = self.ranges.select_header(names)
-                unread = select_unread_columns(names, self._path) if self.ranges.is_detected else {}
+                written = _map_to_written_names(header)
+                *folders, path, caption, content, motion = self._find_indices([*written])
+                times = self.ranges.select_header(written)
+                unread = self._select_unread_columns(written, caption)
                 used = [*folders, path, caption, content, motion, *times]
                 if merged := describe_merged_cell(record, used, self._table):
                     raise AmbiguityError(merged)
@@ -220,13 +228,15 @@ class RowReader:
                     captions = parse_captions(" ".join(parts))
             if not captions and self._needs_captions:
                 uncaptioned.append(key or record.where)
-            pair = VideoCaptionPair(key, captions, parts[0], parts[1], row=record.number)
-            if times and (found := self.ranges.read(cells)):
+            found = self.ranges.read(cells) if times else None
+            rest = (record.where, unread, cells) if unread and not found else None
+            pair = VideoCaptionPair(
+                key, captions, parts[0], parts[1], None, "", rest, record.number
+            )
+            if found:
                 ranges, columns, problem = found
                 pair = pair._replace(problem=problem, time_columns=columns)
                 yield from _split_by_range(pair, ranges)
-            elif unread and (numbers := find_unread_numbers(record.where, cells, unread, caption)):
-                yield pair._replace(unread=numbers)
             else:
                 yield pair
         if warn:
@@ -236,6 +246,13 @@ class RowReader:
                 f"{self._table}: The caption is empty for {format_examples(uncaptioned)} "
                 f"({len(uncaptioned):,} in total). Add captions or remove these rows."
             )
+
+    def _select_unread_columns(self, written: dict[str, str], caption: int) -> UnreadColumns | None:
+        """Return the columns to ask about if a row has no range, or None if there are none."""
+        if not self.ranges.is_detected:
+            return None
+        unread = UnreadColumns(written, self._path, caption)
+        return unread if unread.columns else None
 
     def _find_indices(self, names: Sequence[str | None]) -> list[int]:
         """Return the indices of the chosen columns in a normalized header.

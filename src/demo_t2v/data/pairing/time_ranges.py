@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, reduce
+from functools import lru_cache
 from itertools import product
 from typing import Any, Final
 
 from demo_t2v.core.messages import quote_value
+from demo_t2v.data.pairing import time_cells
+from demo_t2v.data.pairing.column_names import ColumnName, Content, split_name
+from demo_t2v.data.pairing.column_words import ENDS, LENGTHS, RANGES, STARTS
+from demo_t2v.data.pairing.column_words import UNITS as UNIT_WORDS
 from demo_t2v.data.pairing.columns import Cells, format_path
+from demo_t2v.data.pairing.dates import is_date, is_time_on_day_zero
 from demo_t2v.data.pairing.pairs import AmbiguityError
 from demo_t2v.data.tables import normalize_column_name
 from demo_t2v.data.tables.records import MEDIA_FILE_NAME, get_spreadsheet_error
@@ -21,41 +26,12 @@ UNREADABLE: Final = TimeRange(-1.0, -1.0)
 """Stands for times that cannot be read. No table gives this range."""
 UNITS: Final = {"s": 1, "ms": 1000, "us": 1_000_000, "frames": 1}
 """The divisor that converts each unit to seconds or frames."""
+IGNORED_PREFIX: Final = "ignored_"
+"""A column whose name has this prefix is neither detected nor asked about."""
 
-TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)|^ts$")
-OTHER_UNIT: Final = re.compile(r"micro|nano|(?<![a-z])([un]s|min(ute)?s?|hours?|pct)(?![a-z:])")
-_TIME_NAME: Final = re.compile(
-    r".*(frame|milli|(?<![a-z])(sec|ms(ec)?(?![a-z]))).*|(.*_(?=.*time))?([\W_]|start|begin|end"
-    r"|stop|time|stamp|code|cut|span|segment|range|action|caption|clip|event|scene|shot|video"
-    r"|source|orig(inal)?|offset|sec(ond)?|(h+:)?mm:ss|ms(ec)?|at|in|s|t)+"
-    r"|.*time(stamp)?_(str|realigned|rel(ative)?|abs(olute)?|raw|float)"
-)
-"""Matches `clip_start` or `narration_start_sec`, but not `age_range` or `start_time_ticks`."""
-LENGTH_NAME: Final = re.compile(
-    r"(.*_|video|clip)?(duration|dur|length|len|runtime)([\W_].*|seconds)?|frames?_?count"
-    r"|((n|nb|num|total|video)_?)?(frames|seconds)"
-)
-_DURATION_NAME: Final = re.compile(r"duration[\W_]*(s|secs?|seconds|ms|frames)?\W*")
-START: Final = re.compile("start|begin")
-_END: Final = re.compile(r"(^|_)(end|stop)")
-DATE: Final = re.compile(
-    r"""[\[('" ]*+(?:\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|1\d{9}(\d{3})*\b"""
-    r"|(19|20)\d\d(0[1-9]|1[0-2])(\d\d[-_ T]?\d{4})|(19|20)\d\d-(0[1-9]|1[0-2])$"
-    r"|(?!00)\d\d([-.])(?!00)\d\d\8\d\d\b|\d+/\d+/\d|\d{4}(-\d-|\s?[\u5e74\ub144])|.*\d\s*[ap]m\b"
-    r"|[\d:.]+\s*(z|utc|gmt)\b|[\d:.]+\+\d\d:\d\d$"
-    r"|(.*[\W\d])?(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec))",
-    re.IGNORECASE,
-)
-"""Matches the start of a date, a Unix time or a time of day with a zone, AM or PM."""
-_TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
-_DASH: Final = r"(?:(?<![eE])-+>?|[\u2013\u2014~]|to)"
-_SEPARATOR: Final = re.compile(rf"""(?:[\s,;'"()\[\]>/|]|{_DASH})+""")
-_LIKE_A_RANGE: Final = re.compile(rf"(from)?\W*\d[^-]*{_DASH}[^-]*\d\D*|[\[{{](?=.*\d)[^,]*,[^,]*")
-_NEGATIVE: Final = re.compile(r"""(^|[,;(\['"])\s*-\d|^\[.*\s-\d""")
-_OPEN_END: Final = re.compile(r"""(^|(?<=[,;\s'"]))-1([.,]0*)?(?![\d.])""")
-_NEAR_ZERO: Final = re.compile(r"-0[.,][0-4]\d*")
-"""Matches the slightly negative start that ffprobe reports for many files."""
-_NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
+_DIGIT: Final = re.compile(r"\d")
+_DECIMAL_COMMA: Final = re.compile(r"[\d.]+,\d+")
+_DASH: Final = re.compile(r"-+>?|[\u2013\u2014~]|to")
 
 
 @dataclass(frozen=True)
@@ -77,8 +53,7 @@ class TimeColumns:
                 f"Invalid `time_columns` {option!r}. Expected START,END:UNIT, START+LENGTH:UNIT, "
                 f"RANGES:UNIT or none, where UNIT is one of: {', '.join(UNITS)}."
             )
-        has_length = len(names) == 2 and ("+" in columns or bool(LENGTH_NAME.fullmatch(names[1])))
-        return cls(names, unit.strip(), has_length, is_declared=True)
+        return cls(names, unit.strip(), has_length="+" in columns, is_declared=True)
 
     @property
     def option(self) -> str:
@@ -87,147 +62,163 @@ class TimeColumns:
 
     def parse(self, cells: Sequence[Any]) -> list[TimeRange]:
         """Return the ranges in a row's cells, or `[UNREADABLE]`. Empty cells give no range."""
-        texts = [format_path(cell) for cell in cells]
-        filled = [t for t in (texts[:1] if self.has_length else texts) if t.lower() not in _NO_TIME]
-        if not filled or (not self.is_declared and all(map(DATE.match, filled))):
+        if not self._list_filled(cells):
             return []
         try:
-            pairs = zip(*self._split(texts), strict=True)
-            return [self._parse_range(*pair) for pair in pairs] or [UNREADABLE]
+            ranges = [self._parse_range(*bounds) for bounds in self._list_bounds(cells)]
         except ValueError:
             return [UNREADABLE]
+        return ranges or [UNREADABLE]
 
     def describe_problem(self, cells: Sequence[Any]) -> str:
         """Explain why a row whose range is `UNREADABLE` cannot be used."""
-        texts = (quote_value(format_path(cell)) for cell in cells)
-        found = " and ".join(map("{} in `{}`".format, texts, self.names))
+        texts = [*map(format_path, cells)]
+        found = " and ".join(map("{} in `{}`".format, map(quote_value, texts), self.names))
         form = "seconds, MM:SS or HH:MM:SS" if self.unit == "s" else f"plain numbers ({self.unit})"
+        fix = f"Write {form}."
+        if any(map(is_date, texts)):
+            fix = f"If a spreadsheet has made it a date, format the column as text. {fix}"
         return (
-            f"Cannot read the time range from {found}. Write {form}. If the captions describe "
-            "whole videos, set `time_columns` to none."
+            f"Cannot read the time range from {found}. {fix} If the captions describe whole "
+            "videos, set `time_columns` to none."
         )
 
-    def _split(self, texts: Sequence[str]) -> list[list[str]]:
-        """Return the starts and the ends in a row's cells."""
-        if len(texts) == 2:
-            return [re.findall(r"""[^\s,'"\[\]]+""", t) if t[:1] == "[" else [t] for t in texts]
-        text = re.sub(r"(?<=\d)\s+(?=m?s\b)", "", texts[0])
-        if self.is_declared and "{" in text:  # such as {"start_sec": 2, "end_sec": 4}
-            keys = (rf"""(?i)['"](?:{key})\w*['"]: *""" for key in ("start|begin", "end|stop"))
-            sides = [re.findall(key + r"""['"]?([^'",}]*)""", text) for key in keys]
-            return sides if len(sides[0]) == text.count("{") else [[], []]
-        if self.is_declared and not re.search(rf"(?<!:){_DASH}", text):
-            has_clock_times = text.count(":") > 1 and not re.search(r":(?![0-5]\d\b)", text)
-            if self.unit != "s" or not has_clock_times:
-                text = text.replace(":", " ")  # such as `40:80`
-        text = _OPEN_END.sub("none", text)
-        parts = re.split(rf"\s*{_DASH}\s*", text.strip("[]()"))  # keeps decimal commas
-        if len(parts) != 2 or any(re.search(r"[\s;'\"]", part) for part in parts):
-            parts = [*filter(None, _SEPARATOR.split(text))]
-        return [[], []] if _NEGATIVE.search(text) else [parts[::2], parts[1::2]]
-
-    def _parse_range(self, first: str, last: str) -> TimeRange:
-        is_from_start = first.lower() in _NO_TIME or _NEAR_ZERO.fullmatch(first)
-        start = 0 if is_from_start else self._parse_time(first)
-        is_open = last.lower() in _NO_TIME or _OPEN_END.fullmatch(last)
-        end = math.inf if is_open else self._parse_time(last) + (start if self.has_length else 0)
-        scale, in_frames = UNITS[self.unit], self.unit == "frames"
-        return TimeRange(start / scale, end / scale, in_frames, is_declared=self.is_declared)
-
-    def _parse_time(self, text: str) -> float:
-        """Convert a number in the column's unit, or `MM:SS` or `HH:MM:SS` to seconds."""
-        number = text.removesuffix(self.unit).rstrip().replace(",", ".")
-        number = number.removesuffix(".")  # NumPy prints 4.0 as `4.`
-        number = f"0{number}" if number.startswith(".") else number
-        # In frames or milliseconds, `0:03` has another unit, and `1,500` may be 1500.
-        is_unclear = self.unit != "s" and re.search(r":|,\d{3}\b", text)
-        if is_unclear or not _TIME.fullmatch(number):
-            raise ValueError(text)
-        return reduce(lambda total, part: 60 * total + part, map(float, number.split(":")))
+    def has_date(self, cells: Sequence[Any]) -> bool:
+        """Return True if a row has a date in place of its times."""
+        return any(map(is_date, self._list_filled(cells)))
 
     def may_hold_times(self, cells: Sequence[Any]) -> bool:
         """Return False for other content, such as dates, first frames or a single time."""
+        texts = self._list_filled(cells)
+        if any(map(is_time_on_day_zero, texts)):
+            return True
+        texts = [text for text in texts if not is_date(text) and not MEDIA_FILE_NAME.search(text)]
         if len(cells) == 2:
-            texts = [*map(format_path, cells[:1] if self.has_length else cells)]
-            texts = [t for t in texts if not (MEDIA_FILE_NAME.search(t) or DATE.match(t))]
-            return any(re.search(r"\d", text) or get_spreadsheet_error(text) for text in texts)
-        name = self.names[0]
-        is_one_time = name == "ts" or bool(START.search(name)) != bool(_END.search(name))
-        is_decimal = is_one_time and re.fullmatch(r"[\d.]+,\d+", str(cells[0]))
-        ranges = [] if is_decimal else self.parse(cells)
-        return bool(_LIKE_A_RANGE.fullmatch(str(cells[0])) if ranges == [UNREADABLE] else ranges)
+            return any(_DIGIT.search(text) or get_spreadsheet_error(text) for text in texts)
+        if not texts:
+            return False
+        if _DECIMAL_COMMA.fullmatch(texts[0]) and split_name(self.names[0]).has_time_word:
+            return False  # `1,5` may be one time, so the command asks
+        return self.parse(cells) != [UNREADABLE] or _looks_like_range(texts[0])
+
+    def _list_filled(self, cells: Sequence[Any]) -> list[str]:
+        """Return the cells that are not blank. A length without a start counts as blank."""
+        texts = map(format_path, cells[:1] if self.has_length else cells)
+        return [text for text in texts if not time_cells.is_blank(text)]
+
+    def _list_bounds(self, cells: Sequence[Any]) -> list[tuple[str, str]]:
+        if len(cells) == 1:
+            return time_cells.list_ranges(cells[0], self.unit, self.is_declared)
+        starts, ends = map(time_cells.list_times, cells)
+        return [*zip(starts, ends, strict=True)]
+
+    def _parse_range(self, first: str, last: str) -> TimeRange:
+        start, end = time_cells.parse_start(first, self.unit), math.inf
+        if not time_cells.is_open_end(last):
+            end = time_cells.parse_time(last, self.unit) + (start if self.has_length else 0)
+        scale, in_frames = UNITS[self.unit], self.unit == "frames"
+        return TimeRange(start / scale, end / scale, in_frames, is_declared=self.is_declared)
 
 
-def get_unit(name: str) -> str:
-    """Return the unit that a column's name implies."""
-    if re.search("frame|(?<!sec_)(idx|index)|^cut$", name):  # `cut` as in Open-Sora-Plan
-        return "frames"
-    if re.search(r"micro|\u03bcs|(?<![a-z])us(ec)?(?![a-z])", name):
-        return "us"
-    return "ms" if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else "s"
-
-
-def is_time_name(name: str) -> bool:
-    """Return True for the name of a time in seconds, milliseconds or frames."""
-    return bool(_TIME_NAME.fullmatch(name)) and not OTHER_UNIT.search(name)
+def _looks_like_range(text: str) -> bool:
+    """Return True for two values with digits, as in `0m2s-0m4s` or `[-8, 30]`."""
+    parts = _DASH.split(text)
+    if text[0] in "[{":
+        parts = text.split(",") if "," in text else text.strip("[]").split()
+    return len(parts) == 2 and all(map(_DIGIT.search, parts))
 
 
 @lru_cache
-def _list_known_columns(header: tuple[str, ...]) -> list[TimeColumns]:
-    """List the columns whose names stand for time ranges, in order of precedence."""
-    used = [name for name in header if not name.startswith("ignored_")]
-    names = [name for name in used if TIME_COLUMN.search(name) and is_time_name(name)]
-    names.sort(key=lambda name: (name == "ts", "frame" in name))
-    starts = [*filter(START.search, names)]
-    pairs = [(start, START.sub(word, start)) for start in starts for word in ("end", "stop")]
-    pairs = [pair for pair in pairs if pair[1] in used]
-    singles = [(name,) for name in names if not any(name in pair for pair in pairs)]
-    found = [TimeColumns(columns, get_unit(columns[0])) for columns in (*pairs, *singles)]
-    if not any(_END.search(name) and ("time" in name or is_time_name(name)) for name in used):
-        for start, length in product(starts, filter(_DURATION_NAME.fullmatch, used)):
-            if get_unit(start) == get_unit(length):
-                found.append(TimeColumns((start, length), get_unit(start), has_length=True))
+def _list_known_columns(header: tuple[tuple[str, str], ...]) -> list[TimeColumns]:
+    """List the columns whose names stand for time ranges, in order of precedence.
+
+    `header` has each column's normalized name and its name as written.
+    """
+    names = {n: split_name(written) for n, written in header if not n.startswith(IGNORED_PREFIX)}
+    readable = [name for name in names if names[name].is_readable]
+    readable.sort(key=lambda name: (name == "ts", names[name].has(UNIT_WORDS["frames"])))
+    known = {name: names[name] for name in readable}
+    found = [*_iter_starts_with_ends(known), *_iter_range_columns(known)]
+    if not any(name.has(ENDS) and name.content is Content.TIME for name in names.values()):
+        found += _iter_starts_with_lengths(known)
     return found
 
 
-class RangeReader:
-    """Reads each row's ranges. `sample` has the first rows, and `option` is `time_columns`."""
+def _select_names(names: Mapping[str, ColumnName], table: frozenset[str]) -> list[str]:
+    """Return the names whose only word for a start, an end or a length is in `table`."""
+    others = (STARTS | ENDS | LENGTHS) - table
+    return [name for name, words in names.items() if words.has(table) and not words.has(others)]
 
-    def __init__(self, sample: Cells, option: str | None) -> None:
+
+def _iter_starts_with_ends(names: Mapping[str, ColumnName]) -> Iterator[TimeColumns]:
+    for start, end in product(_select_names(names, STARTS), _select_names(names, ENDS)):
+        if names[start].without(STARTS) == names[end].without(ENDS):
+            yield TimeColumns((start, end), names[start].unit)
+
+
+def _iter_range_columns(names: Mapping[str, ColumnName]) -> Iterator[TimeColumns]:
+    for name, words in names.items():
+        is_range = words.has(RANGES) and not words.has(STARTS | ENDS | LENGTHS)
+        if is_range or (words.has(STARTS) and words.has(ENDS)):
+            yield TimeColumns((name,), words.unit)
+
+
+def _iter_starts_with_lengths(names: Mapping[str, ColumnName]) -> Iterator[TimeColumns]:
+    for start, length in product(_select_names(names, STARTS), _select_names(names, LENGTHS)):
+        unit = names[start].unit
+        # With another word, as in `video_duration`, the length may be that of something else.
+        if names[length].unit == unit and not names[length].without(LENGTHS | UNIT_WORDS[unit]):
+            yield TimeColumns((start, length), unit, has_length=True)
+
+
+class RangeReader:
+    """Reads each row's ranges.
+
+    Args:
+        sample: The cells of the first rows.
+        written: The name of each column of `sample` as the table writes it.
+        option: The value of `time_columns`.
+    """
+
+    def __init__(self, sample: Cells, written: Mapping[str, str], option: str | None) -> None:
         def is_filled(columns: TimeColumns) -> bool:
             rows = zip(*(sample[name] for name in columns.names), strict=True)
             return any(map(columns.may_hold_times, rows))
 
         self.is_detected = option is None
         self._declared = [] if option in (None, "none") else [TimeColumns.from_option(option)]
-        self._sampled, self._seen = [*sample], dict.fromkeys(sample)
-        self._certain = self._declared or [*filter(is_filled, self._list_columns(()))]
-        """The columns in which any content that cannot be read makes a row unusable."""
+        self._sampled, self._seen = dict(written), dict.fromkeys(sample)
+        self._certain = self._declared or [*filter(is_filled, self._list_columns({}))]
+        """The columns that hold times, in which any other content makes a row unusable."""
         self.names = self._certain[0].names if self._certain else ()
         self._selected: list[tuple[TimeColumns, list[int]]] = []
 
-    def _list_columns(self, header: Sequence[str]) -> list[TimeColumns]:
-        names = tuple(dict.fromkeys([*self._sampled, *header]))  # a JSON record may omit its end
-        return _list_known_columns(names) if self.is_detected else self._declared
+    def _list_columns(self, written: Mapping[str, str]) -> list[TimeColumns]:
+        header = (*(self._sampled | dict(written)).items(),)  # a JSON record may omit its end
+        return _list_known_columns(header) if self.is_detected else self._declared
 
-    def select_header(self, header: Sequence[str]) -> list[int]:
+    def select_header(self, written: Mapping[str, str]) -> list[int]:
         """Prepare for rows with this header, and return the indices of the cells to be read."""
-        self._seen |= dict.fromkeys(header)
+        self._seen |= dict.fromkeys(written)
+        indices = {name: index for index, name in enumerate(written)}
         self._selected = [
-            (columns, [header.index(name) if name in header else -1 for name in columns.names])
-            for columns in self._list_columns(header)
+            (columns, [indices.get(name, -1) for name in columns.names])
+            for columns in self._list_columns(written)
         ]
-        return [index for _, indices in self._selected for index in indices]
+        return [index for _, selected in self._selected for index in selected]
 
     def read(self, row: Sequence[Any]) -> tuple[list[TimeRange], TimeColumns, str] | None:
         """Return a row's ranges, if it has any, their columns, and why they cannot be read."""
         unreadable = None
         for columns, indices in self._selected:
             cells = [row[index] for index in indices]
-            is_time = columns in self._certain or columns.may_hold_times(cells)
-            ranges = columns.parse(cells) if is_time else []
-            if ranges == [UNREADABLE]:
-                unreadable = unreadable or (ranges, columns, columns.describe_problem(cells))
+            if columns not in self._certain:
+                if not columns.may_hold_times(cells):
+                    continue
+                self._certain.append(columns)  # the times begin after the sampled rows
+            ranges = columns.parse(cells)
+            if ranges == [UNREADABLE] or (self.is_detected and columns.has_date(cells)):
+                unreadable = unreadable or ([UNREADABLE], columns, columns.describe_problem(cells))
             elif ranges:
                 return ranges, columns, ""
         return unreadable

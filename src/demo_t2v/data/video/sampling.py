@@ -17,8 +17,10 @@ _RATE_TOLERANCE: Final = 0.01
 _STRIDE_TOLERANCE: Final = Fraction(2, 1000)
 """Relative distance within which a stride is rounded to an integer. NTSC rates are 0.1% off."""
 
-_RANGE_TOLERANCE: Final = 0.5
-"""Seconds by which a clip that was cut from a longer video may differ from its time range."""
+RANGE_TOLERANCE: Final = 0.5
+"""Seconds by which a video's length may differ from a time that is meant to equal it."""
+_CUT_TOLERANCE: Final = 0.25
+"""Fraction of a detected range's length by which a clip that was cut to the range may differ."""
 
 
 class TimeRange(NamedTuple):
@@ -32,25 +34,52 @@ class TimeRange(NamedTuple):
     """Whether the video has other ranges too. Otherwise, it may already be cut to this one."""
     is_declared: bool = False
     """Whether `time_columns` gave the range. A cut video must then be as long as the range."""
+    is_among_cut_videos: bool = False
+    """Whether most videos of the table are as long as their ranges."""
 
     @property
     def stored(self) -> tuple[float, ...]:
         """The fields that caches and shards record, with `is_declared` only if it has an effect."""
-        return self[:] if self.is_declared and not self.is_uncut else self[:4]
+        return self[:5] if self.is_declared and not self.is_uncut else self[:4]
+
+    @property
+    def is_single_and_detected(self) -> bool:
+        """True if the video has no other range, and the columns were found by their names."""
+        return not self.is_uncut and not self.is_declared
+
+    def convert_to_frames(self, rate: Fraction) -> tuple[float, float]:
+        """Return the start and the end as frame positions in a video at `rate` fps."""
+        scale = 1 if self.in_frames else float(rate)
+        return self.start * scale, self.end * scale
+
+    def matches_length(self, total: int, rate: Fraction) -> bool:
+        """Return True if a video with only this range is as long as the range."""
+        start, end = self.convert_to_frames(rate)
+        if self.is_uncut or not start < end < math.inf:
+            return False
+        tolerance = RANGE_TOLERANCE * rate
+        if not self.is_declared and self._ends_past(total, rate):
+            tolerance = max(tolerance, _CUT_TOLERANCE * (end - start))
+        return abs(total - (end - start)) <= tolerance
+
+    def _ends_past(self, total: int, rate: Fraction) -> bool:
+        """Return True if the range ends after the video, by more than rounding explains."""
+        start, end = self.convert_to_frames(rate)
+        last = start if end == math.inf else end
+        return start < end and last > total + RANGE_TOLERANCE * rate
 
     def is_already_cut(self, total: int, rate: Fraction) -> bool:
         """Return True if a video of `total` frames at `rate` fps was cut to this range before.
 
         Such a video is used whole. The result is False if the range is simply the whole video.
         """
-        scale = 1 if self.in_frames else float(rate)
-        start, end = self.start * scale, self.end * scale
-        if self.is_uncut or start > end or (start == 0 and end >= total):
+        start, end = self.convert_to_frames(rate)
+        if start == 0 and end >= total:
             return False
-        # A cut clip is as long as its range, whereas a source video reaches the range's end.
-        misfit = end - total if end < math.inf and not self.is_declared else 0
-        is_as_long = abs(total - (end - start)) <= max(misfit, _RANGE_TOLERANCE * rate)
-        return is_as_long or (not self.is_declared and (start >= total or not end))
+        follows_majority = self.is_among_cut_videos and self.is_single_and_detected
+        return self.matches_length(total, rate) or (
+            follows_majority and self._ends_past(total, rate)
+        )
 
     def locate(self, total: int, rate: Fraction) -> range:
         """Return the frames that the range covers in a video of `total` frames at `rate` fps.
@@ -60,14 +89,13 @@ class TimeRange(NamedTuple):
         """
         if self.is_already_cut(total, rate):
             return range(total)
-        scale = 1 if self.in_frames else float(rate)
-        start, end = self.start * scale, self.end * scale
+        start, end = self.convert_to_frames(rate)
         if frames := range(*(math.ceil(min(time, total) - 1e-3) for time in (start, end))):
             return frames
-        unit = "frames" if self.in_frames else "s"
+        unit, length = ("frames", total) if self.in_frames else ("s", float(total / rate))
         raise VideoError(
             f"The time range from {self.start:g} to {self.end:g} {unit} is empty or outside the "
-            f"video, which lasts {total / scale:g} {unit}."
+            f"video, which lasts {length:g} {unit}."
         )
 
 

@@ -124,6 +124,8 @@ class ChunkMetadata:
     """Everything else that the chunk depends on, as named by `Chunks.list_inputs`."""
     one_clip_per_video: bool = False
     """True if long videos are not split, because the chunk was started before they could be."""
+    were_most_cut: bool = False
+    """True if most videos of the table counted as already cut to their time ranges."""
     clips: CachedClips | None = None
     """Recorded only in the file of the feature `tokens`."""
     shard: str | None = None
@@ -144,6 +146,7 @@ class ChunkMetadata:
             folder=stored.get("folder"),
             inputs=inputs,
             one_clip_per_video="one_clip_per_video" in stored,
+            were_most_cut="were_most_cut" in stored,
             clips=CachedClips.from_strings(stored) if "captions" in stored else None,
             shard=stored.get("shard"),
         )
@@ -159,6 +162,8 @@ class ChunkMetadata:
         stored["reader"] = str(self.reader_version)
         if self.one_clip_per_video:
             stored["one_clip_per_video"] = "true"
+        if self.were_most_cut:
+            stored["were_most_cut"] = "true"
         if self.inputs is not None:
             stored["inputs"] = json.dumps(self.inputs, sort_keys=True)
         if self.clips is not None:

@@ -21,13 +21,14 @@ from demo_t2v.training.data.cache_files import (
     read_metadata,
     retry_if_deleted,
 )
-from demo_t2v.training.data.cache_inputs import SavedChecks
+from demo_t2v.training.data.cache_inputs import SavedChecks, TrackedInput
 from demo_t2v.training.data.cache_metadata import ChunkMetadata, RowVersions
 from demo_t2v.training.data.chunk_encoder import (
     ChunkEncoder,
 )
-from demo_t2v.training.data.chunks import compute_cache_key, open_chunks
+from demo_t2v.training.data.chunks import TIME_RANGES, ShardChunks, compute_cache_key, open_chunks
 from demo_t2v.training.data.features import list_required_features
+from demo_t2v.training.data.range_changes import CUT_EVIDENCE_READER, AnsweredTable
 from demo_t2v.training.data.upgrades import (
     MisreadVideoFinder,
     fill_in_inputs,
@@ -83,6 +84,7 @@ class CacheChecker:
         }
         self.videos = VideoChangeDetector(self.chunks)
         self._misread = MisreadVideoFinder(self.folder, self.chunks)
+        self._answered = AnsweredTable.open(config.datasets[0], self.chunks.videos)
         self.stale_chunks: dict[int, Staleness] = {}
         """The chunks that needed encoding when this checker was created, by number."""
         for number in range(len(self.chunks)):
@@ -110,7 +112,8 @@ class CacheChecker:
         saved_checks = SavedChecks(self.folder, number)
         rows = self.chunks.read_row_versions(number)
         clips = stored["tokens"].clips if "tokens" in stored else None
-        inputs = self.chunks.list_inputs(number, clips.videos if clips else ())
+        cached = clips.videos if clips else ()
+        inputs = self.chunks.list_inputs(number, cached)
         stored = fill_in_inputs(self.chunks, number, stored, rows, inputs, saved_checks)
 
         # Rules 3 to 8: compare each file with the settings and with the chunk's own rows.
@@ -118,7 +121,8 @@ class CacheChecker:
         valid = {}
         for name, metadata in stored.items():
             self._check_settings(number, name, metadata)
-            if row_changes := self._list_row_changes(number, name, metadata, rows, saved_checks):
+            row_changes = self._list_row_changes(number, name, metadata, rows, saved_checks)
+            if row_changes := row_changes + self._misread.list_misread(number, metadata, cached):
                 changes += row_changes
             else:
                 valid[name] = metadata
@@ -126,8 +130,13 @@ class CacheChecker:
         # Rule 9: compare the remaining files with the other inputs.
         changed_inputs = []
         for metadata in valid.values():
-            changed_inputs += list_changed_inputs(inputs, metadata, saved_checks)
-        if inputs or len(self.chunks) > 1:  # a few videos are quick to hash again
+            changed = list_changed_inputs(inputs, metadata, saved_checks)
+            if changed == [TIME_RANGES] and self._keeps_frames(
+                number, metadata, cached, saved_checks
+            ):
+                continue
+            changed_inputs += changed
+        if inputs or self._answered or len(self.chunks) > 1:  # a few videos are quick to hash again
             saved_checks.save()
         if changed_inputs:  # the clips may now be in another order, so no file can stay
             return Staleness(list(self.features), changes + changed_inputs)
@@ -207,7 +216,7 @@ class CacheChecker:
     ) -> list[str]:
         """List the changes to the videos and captions since a feature's file was written.
 
-        Misread videos count as changed. Raises ConfigError if the file is from another dataset.
+        Raises ConfigError if the file is from another dataset.
         """
         if rows is None:
             return []
@@ -220,7 +229,25 @@ class CacheChecker:
                 f"{self._describe_mismatch(number, name)} If you only edited this dataset, moving "
                 f"{files} away fixes this chunk."
             )
-        return changes + self._misread.list_misread(number, metadata)
+        return changes
+
+    def _keeps_frames(
+        self, number: int, metadata: ChunkMetadata, cached: Sequence[str], saved_checks: SavedChecks
+    ) -> bool:
+        """Return True if `time_columns` gives the frames that were encoded without the option."""
+        table, recorded = self._answered, (metadata.inputs or {}).get(TIME_RANGES)
+        if not table or not recorded or metadata.reader_version >= CUT_EVIDENCE_READER:
+            return False
+        assert not isinstance(self.chunks, ShardChunks)
+        rows = self.chunks.get_rows(number)
+
+        def is_recorded(checksum: int) -> bool:
+            return TrackedInput.from_value(checksum).stamp == recorded.stamp
+
+        stamp = f"{recorded.stamp} {table.source.compute_range_checksum(rows)}"
+        return saved_checks.get_or_compute(
+            "same frames", stamp, lambda: table.keeps_frames(rows, is_recorded, rows, {*cached})
+        )
 
     def _describe_mismatch(self, number: int, name: str) -> str:
         file = get_feature_path(self.folder, number, name)

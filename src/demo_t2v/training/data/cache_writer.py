@@ -157,6 +157,7 @@ class CacheWriter:
                 folder=str(checker.videos.folder),
                 inputs=inputs,
                 one_clip_per_video=one_clip_per_video,
+                were_most_cut=bool(self._chunks.videos and self._chunks.videos.are_most_cut),
             )
             chunk.write(name, metadata)
         return True

@@ -12,14 +12,15 @@ records what the file was computed from. These rules apply to each chunk, in ord
 | 5 | a video is new, or has another size or content | all features are encoded |
 | 6 | only captions changed | the text features are encoded |
 | 7 | rows were added, removed, renamed or reordered | all features are encoded |
-| 8 | an earlier video reader sampled wrong frames | the files that it wrote are encoded |
+| 8 | an earlier reader or rule sampled other frames | the files that it wrote are encoded |
 | 9 | another input changed (see below) | all features are encoded |
 | 10 | a new feature would get other frames than an old one | the old feature is encoded too |
 | 11 | encoding finds other replacements for unusable videos | all features are encoded |
 
 The other inputs are the rows' time ranges, the video and row of a replacement from another chunk,
 a shard's content, and the files of a custom or decoded dataset. A row that is added or removed
-shifts all later rows, so rule 7 also applies to the later chunks.
+shifts all later rows, so rule 7 also applies to the later chunks. Rule 8 includes a video that
+no longer counts as already cut, or does so only now (`range_changes`).
 
 A video with the same folder, size and modification time counts as unchanged. Moving or copying the
 whole dataset changes nothing, and neither does deleting a video, but adding a feature is refused if

@@ -23,6 +23,7 @@ from demo_t2v.training.config import (
     ShardsDatasetConfig,
     WebvidDatasetConfig,
 )
+from demo_t2v.training.data.range_changes import keeps_sampled_frames
 from demo_t2v.training.data.sources import get_dataset_paths, list_videos
 
 _MAX_LISTED_FILES: Final = 5000
@@ -49,6 +50,16 @@ def fingerprint_dataset(dataset: object) -> list[str] | None:
                 return [hash_path(table), ""]
             return _fingerprint_clips(list_videos(dataset))
     return None
+
+
+def keeps_frames_with_answer(dataset: object, recorded: str) -> bool:
+    """Return True if `time_columns` changes a dataset's first hash, but none of its clips."""
+    if not isinstance(dataset, FolderDatasetConfig | WebvidDatasetConfig):
+        return False
+    videos = list_videos(dataset)
+    rows = range(len(videos))
+    captions = videos.compute_checksum(rows)
+    return keeps_sampled_frames(dataset, videos, lambda ranges: str(captions ^ ranges) == recorded)
 
 
 def _fingerprint_clips(videos: VideoClips) -> list[str]:

@@ -11,6 +11,7 @@
 | Before 0.29 | No `inputs`, and a sample of a long table's videos and of a shard's captions |
 | Before 0.29 | Reader 3 ignores time ranges, and takes stray images for frames |
 | 0.29 | Reader 4 ignores the transparency of a WebM video whose alpha tag is in upper case |
+| 0.29 to 0.32 | Readers 4 and 5 need less evidence to use a video whole as already cut |
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ from demo_t2v.training.data.chunks import (
     collect_dataset_settings,
     format_cache_key,
 )
+from demo_t2v.training.data.range_changes import had_other_cut
 from demo_t2v.training.data.video_versions import READER_VERSION, record_inputs
 
 _EVEN_GAPS_READER: Final = 2
@@ -186,12 +188,25 @@ class MisreadVideoFinder:
     def __init__(self, folder: Path, chunks: Chunks) -> None:
         self._folder, self._chunks = folder, chunks
         self._find = lru_cache(None)(self._check_videos)
+        self._find_other_cuts = lru_cache(1)(_list_other_cuts)
 
-    def list_misread(self, number: int, metadata: ChunkMetadata) -> list[str]:
-        """List the videos of a chunk whose frames are wrong in the file with this metadata."""
-        if metadata.reader_version == READER_VERSION:
+    def list_misread(
+        self, number: int, metadata: ChunkMetadata, cached: Collection[str]
+    ) -> list[str]:
+        """List the videos of a chunk whose frames are wrong in the file with this metadata.
+
+        `cached` holds the videos of the chunk's clips, which include any replacements.
+        """
+        if isinstance(self._chunks, ShardChunks) or (source := self._chunks.videos) is None:
             return []
-        return self._find(number, metadata.reader_version, checks_gaps=False)
+        is_current = metadata.reader_version == READER_VERSION
+        if is_current and source.are_most_cut in (None, metadata.were_most_cut):
+            return []
+        rows = self._chunks.get_rows(number)
+        replacements = frozenset(cached) - {"", *map(source.get_display_name, rows)}
+        if is_current:
+            return self._find_other_cuts(source, (*rows, *_find_rows(source, replacements)))
+        return self._find(number, metadata.reader_version, False, replacements)
 
     def list_mismatched(
         self, number: int, valid: Mapping[str, ChunkMetadata], names: Collection[str]
@@ -215,12 +230,14 @@ class MisreadVideoFinder:
         ]
         if not old or len(old) == len(names):
             return [], []
-        videos = self._find(number, reader=0, checks_gaps=True)
+        videos = self._find(number, reader=0, checks_gaps=True, replacements=frozenset())
         if not videos:
             return [], []
         return old, videos
 
-    def _check_videos(self, number: int, reader: int, checks_gaps: bool) -> list[str]:
+    def _check_videos(
+        self, number: int, reader: int, checks_gaps: bool, replacements: Collection[str]
+    ) -> list[str]:
         """Open the videos of a chunk. In a large cache, mark the chunk if none is affected."""
         if isinstance(self._chunks, ShardChunks) or (source := self._chunks.videos) is None:
             return []
@@ -232,12 +249,24 @@ class MisreadVideoFinder:
         if checks_gaps:
             affected = [row for row in rows if _had_uneven_gaps(source, row)]
         else:
-            affected = [row for row in rows if was_misread(source, row, reader)]
+            used = [*rows, *_find_rows(source, replacements)]
+            affected = [row for row in used if was_misread(source, row, reader)]
         found = [source.get_display_name(row) for row in affected]
         if not found and len(self._chunks) > 1:  # a small cache is quick to check again
             with suppress(OSError):  # the cache may be read-only
                 marker.touch()
         return found
+
+
+def _list_other_cuts(source: VideoClips, rows: Sequence[int]) -> list[str]:
+    """List the videos that are affected now that most videos are cut, or no longer are."""
+    before = not source.are_most_cut
+    affected = (row for row in rows if had_other_cut(source, row, READER_VERSION, before))
+    return [source.get_display_name(row) for row in affected]
+
+
+def _find_rows(source: VideoClips, videos: Collection[str]) -> list[int]:
+    return [row for video in sorted(videos) for row in source.find_rows(video)]
 
 
 def was_misread(source: VideoClips, row: int, reader: int) -> bool:
@@ -252,6 +281,8 @@ def was_misread(source: VideoClips, row: int, reader: int) -> bool:
             return True
     except (ClipError, OSError):
         return False
+    if reader in (4, 5) and had_other_cut(source, row, reader, were_most_cut=False):
+        return True
     if reader < 5 and _was_misread_before_0_30(file):
         return True
     if reader < 1 and was_misread_before_0_7(file, sampling):

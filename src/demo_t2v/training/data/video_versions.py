@@ -19,7 +19,7 @@ from demo_t2v.training.data.cache_metadata import (
 )
 from demo_t2v.training.data.chunks import TIME_RANGES, Chunks
 
-READER_VERSION: Final = 5
+READER_VERSION: Final = 6
 """The current version of the video reader. Increment it if other frames are sampled."""
 
 
