@@ -132,11 +132,11 @@ def test_all_videos_get_a_suffix_if_one_name_is_taken(session, tab, change, suff
 
 def test_the_motion_of_one_row_does_not_name_the_other_rows(session):
     page = create_page(session, PRIVATE)
-    for motion in ("it grows", "it spins"):
+    for motion in ("it grows", "it grows!"):  # the same words in a file name
         submit(page, "grid", "a car", f"it falls\n{motion}", seed=7)
     _, *cells = list_saved_names(page)
-    (suffix,) = {name.partition("a-car-0")[2] for name in cells}
-    assert re.fullmatch(r"-[0-9a-f]+\.mp4", suffix)
+    falls, grows = (re.search(r"a-car-it-(\w+)-0(-[0-9a-f]+)\.mp4", name) for name in cells)
+    assert (falls[1], grows[1], falls[2]) == ("falls", "grows", grows[2])
 
 
 def test_a_new_video_does_not_inherit_the_figure_of_a_deleted_one(session):

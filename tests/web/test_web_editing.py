@@ -267,7 +267,6 @@ def test_both_files_of_a_comparison_have_the_same_suffix(visitor, hold, out):
     assert seeds == {f"{off}.mp4": 7, f"{off}-seed-31.mp4": 31, f"{on}-seed-31.mp4": 31}
 
 
-@pytest.mark.extended
 def test_history_does_not_name_a_file_that_holds_another_video(visitor, out):
     visitor.settings(Frames=2, Seed=91, Prompt="a horse in the park")
     submit(visitor)
@@ -282,8 +281,13 @@ def test_history_does_not_name_a_file_that_holds_another_video(visitor, out):
     entries.nth(1).click()
     expect(visitor.status).to_contain_text(re.compile("seed 91.*no longer in .*Download it"))
     expect(visitor.panel).not_to_contain_text(re.compile(f"Saved in|{name}"))
-    link = visitor.panel.get_by_role("link", name="Download MP4")
-    expect(link).not_to_have_attribute("download", name)
+    for kind in ("MP4", "GIF"):
+        link = visitor.panel.get_by_role("link", name=f"Download {kind}")
+        offered = link.get_attribute("download")
+        with visitor.page.expect_download() as download:
+            link.click()
+        assert download.value.suggested_filename == offered
+        assert offered[:-4] != name[:-4]
 
 
 def test_the_attention_figure_is_saved_next_to_its_video(visitor, out):

@@ -14,11 +14,13 @@ from demo_t2v.visualization.frame_overlays import draw_attention
 from demo_t2v.web import generation, request_events
 from demo_t2v.web.examples import TINY_EXAMPLES
 from demo_t2v.web.field_components import describe_fields
+from demo_t2v.web.fields import RequestError
 from demo_t2v.web.notes import collect_notes
 from demo_t2v.web.routing import AUTO
 from demo_t2v.web.saving import DEFAULT_FOLDER, SavePolicy
 from demo_t2v.web.server import open_session
 from demo_t2v.web.session import GenerationSession
+from demo_t2v.web.video_names import describe_video
 from helpers import in_process
 from helpers.sensitive_model import save_sensitive_model
 from helpers.web_events import HTTP, KEY, create_page, restore_paths, submit
@@ -107,6 +109,64 @@ def test_a_grid_says_what_the_model_ignores(selector):
     values = selector.limits.get_initial_values()
     request = selector.read_form(AUTO, "grid", "a blue tiger", "it jumps", *values)
     assert "the tiger is always orange" in " ".join(request.notes)
+
+
+def test_each_note_about_the_speed_of_a_timeline_names_its_row(selector):
+    timeline = "0: it walks to the left; 6: it runs to the right; 12: it jumps"
+    walk, run, jump = list_notes(selector, "a dog in the park", timeline, speed="fast")
+    assert re.match("Row at frame 0, .*'it walks to the left quickly'", walk)
+    assert re.match("Row at frame 6, 'it runs to the right': .*unchanged", run)
+    assert re.match("Row at frame 12, 'it jumps': “Speed” has no effect", jump)
+    assert list_notes(selector, "a dog in the park", timeline) == []
+
+
+@pytest.mark.parametrize(
+    ("prompt", "motion", "refused", "offered"),
+    [
+        ("a dog in the park", "a dog jumps", ["slow", "2", "0.5"], []),
+        (TIGER, "", ["2", "0.5", "brisk"], ["slow", "fast"]),
+        ("a frog bounces", "", ["2"], ["slow", "fast", "0.5", "1.45"]),
+        ("a rocket takes off", "", ["slow", "2"], ["0.5", "1.45"]),
+    ],
+)
+def test_a_refused_speed_offers_only_values_that_work(selector, prompt, motion, refused, offered):
+    for speed in refused:
+        with pytest.raises(RequestError, match="Clear Speed") as refusal:
+            list_notes(selector, prompt, motion, speed=speed)
+        advice = refusal.value.problem.replace(f"'{speed}'", "")
+        assert re.findall(r"slow|fast|\d\.\d+", advice) == offered
+    for speed in ("", *offered):
+        list_notes(selector, prompt, motion, speed=speed)
+
+
+def test_clearing_is_not_advised_if_the_server_sets_a_speed(tmp_path):
+    session = open_session(InferenceConfig(model="tiny", device="cpu", speed="slow"), tmp_path)
+    with pytest.raises(RequestError, match=r"'a dog jumps'\. Set Speed to normal\.$"):
+        list_notes(session, "a dog jumps", selection=None)
+    assert list_notes(session, "a dog jumps", selection=None, speed="normal") == []
+
+
+@pytest.mark.parametrize(
+    ("saving", "motion", "options", "name"),
+    [
+        (PRIVATE, "a tiger jumps", {}, "1-a-tiger-in-the-forest-a-tiger-jumps-0"),
+        (None, "it jumps", {}, "demo-seed-1-a-tiger-in-the-forest-it-jumps-0"),
+        (PRIVATE, "it jumps", {"motion_strength": 0}, f"1-{TIGER.replace(' ', '-')}-0"),
+    ],
+)
+def test_a_file_name_has_the_motion_that_the_video_shows(selector, saving, motion, options, name):
+    page, small = create_page(selector, saving), {"num_frames": 2, "width": 32, "height": 32}
+    for seed in (1, 2) if saving else (1,):
+        submit(page, "decompose", TIGER, motion, seed=seed, **small, **options)
+    results = reversed(page.requests.visitors[KEY].history.results)
+    expected = [f"{name}.mp4", f"{name}-seed-2.mp4"] if saving else [f"{name}.mp4"]
+    assert [result.videos[0].mp4.name for result in results] == expected
+    assert {file.name for file in DEFAULT_FOLDER.glob("*.mp4")} == {*(expected if saving else ())}
+
+
+def test_a_long_prompt_leaves_room_for_the_motion_in_a_file_name():
+    words = describe_video(f"{TIGER} at sunset, filmed on 35 mm film", "it jumps", 1, None)
+    assert words == "a tiger runs to the left in the it jumps"
 
 
 def test_a_speed_that_cannot_apply_is_refused_before_the_queue(selector):

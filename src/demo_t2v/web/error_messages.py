@@ -25,7 +25,7 @@ from demo_t2v.core.errors import (
     summarize_error,
 )
 from demo_t2v.inference.jobs import PrecisionOverflowError
-from demo_t2v.web.fields import RequestError
+from demo_t2v.web.fields import RequestError, SpeedRequestError
 
 SERVER_ERROR: Final = "Generation failed. The server's log has the details."
 _log = logging.getLogger(__name__)
@@ -67,7 +67,8 @@ def show_setting_errors() -> Iterator[None]:
     try:
         yield
     except (ConfigError, SpeedError) as error:
-        raise RequestError(error.problem, remedy=error.remedy) from None
+        kind = SpeedRequestError if isinstance(error, SpeedError) else RequestError
+        raise kind(error.problem, remedy=error.remedy) from None
 
 
 def _is_overflow(error: Exception) -> bool:

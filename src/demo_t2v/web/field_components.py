@@ -13,7 +13,7 @@ from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
 from demo_t2v.web.fields import ChoiceField, ImageField, SpeedField
 from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import get_option_key
-from demo_t2v.web.routing import AUTO, get_auto_form
+from demo_t2v.web.routing import AUTO
 from demo_t2v.web.session import GenerationSession
 
 _HELP: Final = {
@@ -51,7 +51,7 @@ def describe_fields(
     limits = session.get_model(selection).limits
     defaults, fallbacks = _format_defaults(limits, preset), {}
     if selection == AUTO:
-        limits = get_auto_form({name: model.limits for name, model in session.selectable.items()})
+        limits = session.get_form(AUTO)
         other = session.get_model(FALLBACK_MODEL).limits
         fallbacks = _format_defaults(other, None if "preset" in limits.hidden else preset)
     described: dict[str, dict[str, Any]] = {}

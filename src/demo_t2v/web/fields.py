@@ -29,12 +29,17 @@ class RequestError(UserError):
     """Raised when a form value is invalid."""
 
 
+class SpeedRequestError(RequestError):
+    """Raised when the speed is invalid, or does not apply to the requested action."""
+
+
 class Field:
     """A form field. `start` is the option's value while the user has not set the field."""
 
     start: Any
     unset: str = "the model's own"
     """What a `start` of None means, in the words of the placeholder."""
+    error_class: type[RequestError] = RequestError
 
     @property
     def initial(self) -> Any:
@@ -60,12 +65,13 @@ class Field:
         """Convert an option value to the value displayed in the form."""
         return "" if value is None else str(value).removesuffix(".0")
 
+    def refuse(self, name: str, text: str) -> RequestError:
+        """Return the error for a text that is not one of the `expected` values."""
+        typed = quote_value(truncate_text(text, 30))
+        return self.error_class(f"{name} must be {self.expected}, but got {typed}.")
+
     def _parse(self, name: str, text: str) -> Any:
         raise NotImplementedError
-
-    def _refuse(self, name: str, text: str) -> RequestError:
-        typed = quote_value(truncate_text(text, 30))
-        return RequestError(f"{name} must be {self.expected}, but got {typed}.")
 
 
 @dataclass(frozen=True)
@@ -90,11 +96,11 @@ class NumberField(Field):
     def _parse(self, name: str, text: str) -> float:
         low, high = Decimal(str(self.low)), Decimal(str(self.high))
         if not _NUMBER.fullmatch(text) or not low <= (number := Decimal(text)) <= high:
-            raise self._refuse(name, text)
+            raise self.refuse(name, text)
         if self.step is None:
             return float(number)
         if number != int(number) or (number - low) % self.step:
-            raise self._refuse(name, text)
+            raise self.refuse(name, text)
         return int(number)
 
 
@@ -117,6 +123,7 @@ class SpeedField(Field):
     start: str | None
     factors: NumberField | None
     unset = "normal"
+    error_class = SpeedRequestError
 
     @property
     def expected(self) -> str:
@@ -135,11 +142,11 @@ class SpeedField(Field):
         if word == self.unset or (is_one and self.factors is None):
             return None
         if self.factors is None or not _NUMBER.fullmatch(number):
-            raise self._refuse(name, text)
+            raise self.refuse(name, text)
         try:
             return f"{self.factors.check(name, number):.15g}x"
         except RequestError:
-            raise self._refuse(name, text) from None
+            raise self.refuse(name, text) from None
 
 
 @dataclass(frozen=True)
@@ -215,4 +222,4 @@ class IntervalField(Field):
         try:
             return InferenceConfig.model_validate({"guidance_interval": text}).guidance_interval
         except ValidationError:
-            raise self._refuse(name, text) from None
+            raise self.refuse(name, text) from None

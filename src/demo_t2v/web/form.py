@@ -153,6 +153,12 @@ class FormSpec:
             name for name in self.fields if name not in ("preset", *BASIC_FIELDS, *ADVANCED_FIELDS)
         ]
 
+    def locate_field(self, tab: Tab, name: str) -> str:
+        """Return a field's label for a message in `tab`, with the field's own tab if it differs."""
+        label = get_label(get_option_key(name))
+        is_elsewhere = tab == "attention" and name in self.motion_control_names
+        return f"{label} in the Motion control tab" if is_elsewhere else label
+
     def get_initial_values(self, **options: Any) -> list[Any]:
         """Return the form values of all fields, of which only the given `options` are set."""
         return [
@@ -258,10 +264,7 @@ class FormSpec:
         """Validate the fields, and give the unset ones their defaults."""
         values = {}
         for name, field in self.fields.items():
-            label = get_label(get_option_key(name))
-            if tab == "attention" and name in self.motion_control_names:
-                label += " in the Motion control tab"
-            values[name] = field.check(label, typed[name])
+            values[name] = field.check(self.locate_field(tab, name), typed[name])
         defaults = self.get_defaults(values["preset"])
         if values["image"] is not None:
             if "image" in self.hidden:

@@ -37,7 +37,7 @@ from demo_t2v.web.request import MAX_VIDEOS, GenerationRequest
 from demo_t2v.web.saving import SavedFile, VideoSaver
 from demo_t2v.web.served_model import ServedModel
 from demo_t2v.web.uploads import reduce_large_jpeg
-from demo_t2v.web.video_names import FIGURE_EXTENSION
+from demo_t2v.web.video_names import FIGURE_EXTENSION, describe_video
 from demo_t2v.weights.model import VideoPipeline, get_model_info, is_demo_pipeline
 
 _PREVIEW_INTERVAL: Final = 6
@@ -221,8 +221,9 @@ class GenerationTask:
     def _write_video_files(self, number: int, video: GeneratedVideo) -> VideoFiles:
         """Write a video for the page. A saved video is downloaded under the same name."""
         self._discard_if_cancelled()
-        name = f"demo-seed-{video.job.seed}"
-        mp4 = self.folder / make_file_name(name, video.job.prompt, number, "mp4")
+        job, strength = video.job, self.request.motion_strengths[-1]
+        words = describe_video(job.prompt, job.motion, strength, self.model.info.properties.grammar)
+        mp4 = self.folder / make_file_name(f"demo-seed-{job.seed}", words, number, "mp4")
         if saved := self._saved_videos.get(number):
             mp4 = self.folder / f"{saved.path.stem}.mp4"
         elif self.request.tab == "compare":

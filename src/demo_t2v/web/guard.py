@@ -123,8 +123,11 @@ class RequestGuard:
         async def send_unless_refused(message: Message) -> None:
             nonlocal is_refused
             is_refused = is_refused or message.get("status") == 403
-            if not is_refused:
-                await send(message)
+            if is_refused:
+                return
+            if message["type"] == "http.response.start":
+                _remove_file_name(MutableHeaders(scope=message))
+            await send(message)
 
         await self._app(request.scope, request.receive, send_unless_refused)
         if is_refused:
@@ -221,6 +224,12 @@ class RequestGuard:
             for path in json.loads(content):
                 self._uploads.add(path, size)
         await _send_without_folder(request, start, content, send)
+
+
+def _remove_file_name(headers: MutableHeaders) -> None:
+    """Let the link name a download. Browsers prefer the name in `Content-Disposition`."""
+    if disposition := headers.get("content-disposition"):
+        headers["content-disposition"] = disposition.partition(";")[0]
 
 
 def _get_folder_prefix(request: Request) -> str:

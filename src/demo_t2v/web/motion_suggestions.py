@@ -76,13 +76,10 @@ def remove_competing_actions(
             for segment in get_segment_texts(motion)
             for action in parse_actions(segment)
         }
-        content = parse_prompt(prompt)
-        if not content.motions or not wanted or wanted == {*parse_actions(prompt)}:
+        if not parse_actions(prompt) or not wanted or wanted == {*parse_actions(prompt)}:
             prompts.append(prompt)
             continue
-        grammar = get_grammar("toys")
-        character = _find_character(grammar, content)
-        prompts.append(grammar.write_caption(character, (), content.scene, content.night))
+        prompts.append(remove_actions(get_grammar("toys"), prompt))
         notes.append(
             "Removed the action from the prompt, because this model would follow it. Generated "
             f"{quote_value(prompts[-1])} instead of "
@@ -96,6 +93,13 @@ def remove_competing_actions(
         motion_prompt=motion_prompt,
         notes=(*request.notes, *notes),
     )
+
+
+def remove_actions(grammar: Grammar, prompt: str) -> str:
+    """Return a caption with only the character and the scene of a prompt."""
+    content = parse_prompt(prompt)
+    character = _find_character(grammar, content)
+    return grammar.write_caption(character, (), content.scene, content.night)
 
 
 def _find_character(grammar: Grammar, content: ParsedPrompt) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,8 @@ from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.motion_tokens import extract_plain_text
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig, get_label
-from demo_t2v.core.errors import VideoError
+from demo_t2v.core.errors import SpeedError, VideoError
+from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.data.video.images import read_image_size
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.input_images import describe_crop
@@ -50,15 +52,35 @@ def collect_notes(model: ServedModel, request: GenerationRequest) -> list[str]:
     strength = request.motion_strengths[-1]
     requested = request.to_config(model.config, strength)
     config = get_model_info(model.pipeline).resolve_config(requested)
-    notes: list[str] = []
-    jobs = convert_speed_to_adverb(
-        request.make_jobs(model.config, strength), model.info, config, notes.append, _quote_label
-    )
-    notes += [describe_job_prompts(job, config).describe("Generated") for job in jobs]
+    typed = request.make_jobs(model.config, strength)
+    jobs = convert_speed_to_adverb(typed, model.info, config, lambda _: None)
+    notes = [note for job in typed for note in _describe_speed(model, job, config)]
     notes += _describe_prompts(model, request, jobs, config)
     notes += _describe_settings(model, jobs, config)
     notes += _describe_fields_without_effect(request, config)
     return [*filter(None, notes)]
+
+
+def _describe_speed(model: ServedModel, job: Job, config: ResolvedConfig) -> Iterator[str]:
+    """Describe how an adverb stands in for the speed. Each row of a timeline gets its own note."""
+    motion = _parse_motion(job.motion or "", job.prompt, config)
+    if not isinstance(motion, Timeline):
+        yield _describe_adverb(model, job, config)
+        return
+    for start, part in zip(motion.starts, motion.prompts, strict=True):
+        try:
+            note = _describe_adverb(model, replace(job, motion=str(part)), config)
+        except SpeedError:
+            note = f"{_quote_label('speed')} has no effect, because this action does not travel."
+        if note:
+            yield f"Row at frame {start}, {quote_value(truncate_text(str(part), 60))}: {note}"
+
+
+def _describe_adverb(model: ServedModel, job: Job, config: ResolvedConfig) -> str:
+    rounded: list[str] = []
+    (job,) = convert_speed_to_adverb([job], model.info, config, rounded.append, _quote_label)
+    change = describe_job_prompts(job, config).describe("Generated")
+    return " ".join(dict.fromkeys(filter(None, [change, *rounded])))
 
 
 def _describe_prompts(

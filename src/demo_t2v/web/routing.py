@@ -8,7 +8,7 @@ actually used, so the CLI command built from that request reproduces the video.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any, Final
@@ -22,6 +22,7 @@ from demo_t2v.inference.synthetic.default_model import (
     OTHER_MODELS_HINT,
     ModelChoice,
     choose_common_model,
+    choose_model,
     substitute_prompt,
 )
 from demo_t2v.loaders.built_in import DEFAULT_MODEL
@@ -71,24 +72,21 @@ def route_form(
     except RequestError as error:
         if selection != AUTO:
             raise
-        raise RequestError(f"Auto uses the {model.name} model for this prompt. {error}") from None
+        raise type(error)(f"Auto uses the {model.name} model for this prompt. {error}") from None
     config = request.to_config(InferenceConfig(), 1.0)
     if tab == "grid":
-        prompt, motion_prompt, changes = _substitute_grid(request, model.name, config)
-        differs = any(changes)
+        prompt, motion_prompt, notes = _substitute_grid(request, model, config)
     else:
         new = substitute_prompt(model.name, request.prompt, request.motion_prompt or None, config)
         prompt, motion_prompt = new.prompt, new.motion or ""
-        changes = [new.describe("Generated", _CHARACTER_LIST)]  # notes appear with the result
-        differs = new.differs
-    if differs:
-        changes = [*changes, OTHER_MODELS_HINT]
+        change = new.describe("Generated", _CHARACTER_LIST)  # notes appear with the result
+        notes = [model.reason, change, OTHER_MODELS_HINT if new.differs else ""]
     return replace(
         request,
         prompt=prompt,
         motion_prompt=motion_prompt,
         model=model.name,
-        notes=tuple(dict.fromkeys(filter(None, [*request.notes, model.reason, *changes]))),
+        notes=tuple(dict.fromkeys(filter(None, [*request.notes, *notes]))),
         form=request.form and replace(request.form, selection=selection),
     )
 
@@ -109,26 +107,41 @@ def _choose_model(request: GenerationRequest) -> ModelChoice:
 
 
 def _substitute_grid(
-    request: GenerationRequest, model: str, config: InferenceConfig
+    request: GenerationRequest, model: ModelChoice, config: InferenceConfig
 ) -> tuple[str, str, Sequence[str]]:
-    """Return a grid's substituted content and motion prompts, plus notes on the changes."""
+    """Return a grid's substituted content and motion prompts, and a note for each changed cell."""
     prompts, motions = request.prompt.splitlines(), request.motion_prompt.splitlines()
-    columns = [_substitute_column(model, prompt, motions, config) for prompt in prompts]
-    rows = [_substitute_row(model, columns, motion, config) for motion in motions]
-    notes = [
-        f"{model} was not trained on {quote_value(column)} with the motion {quote_value(row)}."
-        for row, column in product(rows, columns)
-        if not _can_perform(model, column, row, config)
+    columns = [_substitute_column(model.name, prompt, motions, config) for prompt in prompts]
+    rows = [_substitute_row(model.name, columns, motion, config) for motion in motions]
+    notes = [] if model.is_compromise else [model.reason]  # the cells explain a compromise
+    explained = set[str]()
+    for row, column in product(range(len(rows)), range(len(columns))):
+        typed, used = (prompts[column], motions[row]), (columns[column], rows[row])
+        reasons = substitute_prompt(model.name, *typed, config).reasons
+        sentences = [*_describe_cell(model.name, typed, used, config)]
+        sentences += [reason for reason in reasons if reason not in explained]
+        explained.update(reasons)
+        if model.is_compromise and choose_model(*typed, config).name == FALLBACK_MODEL:
+            sentences.append(f"Generate this cell separately to use {FALLBACK_MODEL}.")
+        if sentences:
+            notes.append(f"Row {row + 1}, column {column + 1}: {' '.join(sentences)}")
+    return "\n".join(columns), "\n".join(rows), notes
+
+
+def _describe_cell(
+    model: str, typed: tuple[str, str], used: tuple[str, str], config: InferenceConfig
+) -> Iterator[str]:
+    """Describe how a cell's (prompt, motion) pair was replaced, and whether the model knows it."""
+    changes = [
+        f"{quote_value(new)} instead of {quote_value(truncate_text(old, MAX_QUOTED_CHARS))}"
+        for old, new in zip(typed, used, strict=True)
+        if old != new
     ]
-    replacements = [
-        f"{model} does not know {quote_value(truncate_text(typed, MAX_QUOTED_CHARS))}, "
-        f"so the grid uses {quote_value(used)}."
-        for typed, used in zip([*prompts, *motions], [*columns, *rows], strict=True)
-        if typed != used
-    ]
-    for prompt, motion in product(prompts, motions):
-        notes += substitute_prompt(model, prompt, motion, config).reasons
-    return "\n".join(columns), "\n".join(rows), [*replacements, *notes]
+    if changes:
+        yield f"Generated {', and '.join(changes)}."
+    if not _can_perform(model, *used, config):
+        prompt, motion = map(quote_value, used)
+        yield f"{model} was not trained on {prompt} with the motion {motion}."
 
 
 def _substitute_column(

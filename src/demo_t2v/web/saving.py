@@ -157,7 +157,8 @@ class VideoSaver:
             jobs = [replace(job, image=image) for job in self.request.make_jobs(base, strength)]
             request = resolve_request(config, jobs, extra_settings=weights, model=self.model.info)
             videos += [(job, request.shared) for job in request.jobs]
-        names = name_videos(self.folder, [make_record(*video) for video in videos])
+        records = [make_record(*video) for video in videos]
+        names = name_videos(self.folder, records, self.model.info.properties.grammar)
         self.folder.check_name(max(names, key=len))
         return [
             (job, Plan(shared, {job: PlannedVideo(name, "generate")}))

@@ -20,12 +20,15 @@ from demo_t2v.core.errors import is_out_of_memory
 from demo_t2v.inference.batch_errors import CancelledError
 from demo_t2v.loaders.built_in import DEFAULT_MODEL
 from demo_t2v.web.error_messages import format_error_message, log_failure
+from demo_t2v.web.fields import SpeedField, SpeedRequestError
+from demo_t2v.web.form import FormSpec
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.motion_suggestions import remove_competing_actions
-from demo_t2v.web.request import GenerationRequest, Tab
-from demo_t2v.web.routing import AUTO, route_form
+from demo_t2v.web.request import MOTION_TABS, GenerationRequest, Tab
+from demo_t2v.web.routing import AUTO, get_auto_form, route_form
 from demo_t2v.web.served_model import ServedModel
+from demo_t2v.web.speed_advice import explain_speed_refusal
 from demo_t2v.weights.model import VideoPipeline
 
 _HEARTBEAT_INTERVAL: Final = 0.5
@@ -70,6 +73,16 @@ class GenerationSession:
         """Return the model for a selector entry, or the default model for `AUTO` and None."""
         return self.selectable.get(selection or "", self._default)
 
+    def get_form(self, selection: str | None) -> FormSpec:
+        """Return the form that the page shows for a selector entry."""
+        if self.selectable and (selection or AUTO) == AUTO:
+            return get_auto_form(self._forms)
+        return self.get_model(selection).limits
+
+    @property
+    def _forms(self) -> dict[str, FormSpec]:
+        return {name: model.limits for name, model in self.selectable.items()}
+
     @property
     def models(self) -> list[ServedModel]:
         """All served models."""
@@ -77,9 +90,24 @@ class GenerationSession:
 
     def read_form(self, selection: str | None, tab: Tab, *form: Any) -> GenerationRequest:
         """Build the request for the selected model. Raises UserError if it is invalid."""
+        try:
+            return self._read_form(selection, tab, *form)
+        except SpeedRequestError:
+            limits = self.get_form(selection)
+            field = limits.fields.get("speed")
+            if tab not in MOTION_TABS or not isinstance(field, SpeedField):
+                raise  # the speed is a setting of the server
+        values = dict(zip(("prompt", "motion_prompt", *limits.fields), form, strict=True))
+
+        def submit(speed: str) -> None:
+            self._read_form(selection, tab, *(values | {"speed": speed}).values())
+
+        label = limits.locate_field(tab, "speed")
+        raise explain_speed_refusal(field, label, str(values["speed"]).strip(), submit)
+
+    def _read_form(self, selection: str | None, tab: Tab, *form: Any) -> GenerationRequest:
         if self.selectable:
-            limits = {name: model.limits for name, model in self.selectable.items()}
-            request = route_form(limits, selection or AUTO, tab, *form)
+            request = route_form(self._forms, selection or AUTO, tab, *form)
         else:
             request = self.limits.read_form(tab, *form, motion_words=self.motion_words)
         model = self.get_model(request.model)

@@ -121,7 +121,7 @@ def convert_speed_to_adverb(
                 action = grammar.find_nearest_motion(character, parsed_motion).action
                 if base_speed := grammar.characters[character][action]:
                     adverb = _find_nearest_adverb(
-                        speed, base_speed, name, config, notify, name_option
+                        speed, action, base_speed, name, config, notify, name_option
                     )
                     end = parsed_motion.end or len(plain)
                     plain = f"{plain[:end]} {adverb}".rstrip() + plain[end:]
@@ -157,6 +157,7 @@ def convert_speed_to_adverb(
 
 def _find_nearest_adverb(
     speed: str,
+    action: str,
     base_speed: int,
     model: str,
     config: ResolvedConfig,
@@ -183,6 +184,6 @@ def _find_nearest_adverb(
         effect = "" if adverb else " That is the normal speed, so the action is unchanged."
         notify(
             f"Using {pixels[adverb]:g}px per frame for {option}, the closest of the speeds that "
-            f"{model} was trained on for this action ({trained}).{effect}"
+            f"{model} was trained on for the action '{action}' ({trained}).{effect}"
         )
     return adverb
