@@ -373,15 +373,29 @@ def record_turns(table=TURNS, **dataset):
         (TURNS.replace("1,2", "1.0,0:02"), RUN_CLIPS),
         (TURNS.replace("1,2", "3,4"), CHANGED_RUN_ROWS),
         ("file_name,caption\n0.mp4,a car\n0.mp4,a car\n", CHANGED_RUN_ROWS),
-        (TURNS.replace("start,end", "x,y"), CHANGED_RUN_ROWS),
     ],
-    ids=["respelled", "moved", "removed", "renamed"],
+    ids=["respelled", "moved", "removed"],
 )
 def test_ranges_that_were_edited_after_training_get_a_note(table, note):
     folder = record_turns()
     Path("clips/metadata.csv").write_text(table)
     assert note in measure([source(slide())], find_run_references(folder)).figure.notes
     assert match_training_folder(folder, ClipTable(Path("clips")))[1] == note
+
+
+def test_run_whose_ranges_now_need_the_option_never_gets_whole_videos(caplog):
+    folder = record_turns()
+    Path("clips/metadata.csv").write_text(TURNS.replace("start,end", "x,y"))
+    assert find_run_references(folder) is None
+    assert "--time-columns x,y:s" in caplog.text
+    assert (
+        RUN_CLIPS in measure([source(slide())], find_run_references(folder, "x,y:s")).figure.notes
+    )
+
+
+def test_naming_the_columns_that_the_run_detected_is_no_change():
+    folder = record_turns(TURNS.replace("0.mp4,a car,0,1\n", ""))
+    assert match_training_folder(folder, ClipTable(Path("clips"), "start,end:s"))[1] == RUN_CLIPS
 
 
 def test_training_folder_is_read_with_the_runs_columns_unless_the_command_names_others():

@@ -157,6 +157,21 @@ def test_table_selects_the_clips(table, expected):
     assert [*list_clips()] == expected
 
 
+@pytest.mark.parametrize(
+    ("name", "table"),
+    [
+        ("segments.txt", "file_name\tcaption\tstart\tend\na.mp4\ta car\t1\t2"),
+        ("notes.json", '{"a": {"timestamps": [[1, 2]], "sentences": ["a car"]}}'),
+        ("lists/all.csv", "file_name,caption,start,end\na.mp4,a car,1,2"),
+    ],
+)
+def test_table_is_found_where_training_finds_it(name, table):
+    Path("clips/metadata.csv").unlink()
+    Path("clips/lists").mkdir()
+    write_table(table, name)
+    assert [*list_clips()] == [*CLIPS][:1]
+
+
 def test_table_can_name_videos_outside_its_folder():
     Path("clips").rename("footage")
     Path("clips").mkdir()
@@ -168,7 +183,9 @@ def test_tables_without_times_cannot_stop_an_evaluation():
     write_table("file_name,caption,views\na.mp4,a car,12\n")
     write_table("file_name,caption,views\na.mp4,a dog,12\n", "captions.csv")
     write_table('{"steps": 1, "cfg": 7, "eta": 2}', "config.json")
-    write_table("{", "broken.json")
+    for name, text in (("broken.json", "{"), ("log.jsonl", "done"), ("empty.csv", "")):
+        write_table(text, name)
+    write_table("Filmed on 2, 3 and 4 May\nSizes: 16, 24", "README.txt")
     rows = [{"name": n, "prompt": "a car", "sha256": "", "frames": 9, "x": 2} for n in WHOLE]
     write_table(json.dumps({"videos": rows}), "results.json")
     assert [*list_clips()] == WHOLE

@@ -22,7 +22,7 @@ from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import Frames, read_clip, read_frame_size
 from demo_t2v.data.folder import get_media_type
-from demo_t2v.data.pairing import AmbiguityError
+from demo_t2v.data.pairing.time_question import TimeColumnsError
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.evaluation.motion_references import (
     CHANGED_RUN_CLIPS,
@@ -36,7 +36,7 @@ from demo_t2v.evaluation.motion_references import (
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.training.config import DecodedDatasetConfig, FolderDatasetConfig
 from demo_t2v.training.config_record import read_history, read_recorded_config
-from demo_t2v.training.data.fingerprints import fingerprint_dataset
+from demo_t2v.training.data.fingerprints import fingerprint_dataset, keeps_frames_with_answer
 from demo_t2v.training.data.sources import iter_pairs, list_videos
 
 _Dataset = FolderDatasetConfig | DecodedDatasetConfig
@@ -59,7 +59,7 @@ def find_run_references(run: RunFolder, time_columns: str | None = None) -> Moti
         inform(f"The run was trained on several folders. {_REMEDY}")
     if len(datasets) != 1:
         return None
-    dataset = _set_time_columns(datasets[0], time_columns)
+    dataset = _set_time_columns(run, datasets[0], time_columns)
     exists = os.path.isdir(dataset.folder)  # noqa: PTH112 (also False without permission)
     note = _describe_changes(run, dataset) if exists else ""
     # After a run has moved, a relative path may lead to an unrelated folder.
@@ -94,7 +94,7 @@ def match_training_folder(run: RunFolder, real: ClipTable) -> tuple[ClipTable, s
     for dataset in _read_datasets(run, read_recorded_config(run))[0]:
         if not _is_same_folder(real.folder, dataset.folder):
             continue
-        dataset = _set_time_columns(dataset, real.time_columns)
+        dataset = _set_time_columns(run, dataset, real.time_columns)
         if isinstance(dataset, FolderDatasetConfig):
             real = ClipTable(
                 real.folder,
@@ -114,21 +114,22 @@ def _is_same_folder(one: Path, other: Path) -> bool:
     return False
 
 
-def _set_time_columns(dataset: _Dataset, time_columns: str | None) -> _Dataset:
-    """Apply the command's `time_columns`, or `none` if the run was trained before it was asked."""
+def _set_time_columns(run: RunFolder, dataset: _Dataset, time_columns: str | None) -> _Dataset:
+    """Apply the command's `time_columns`, or `none` if the run used whole videos without asking."""
     if not isinstance(dataset, FolderDatasetConfig):
         return dataset
-    if time_columns is None and dataset.time_columns is None and _was_never_asked(dataset):
-        time_columns = "none"
+    if time_columns is None and dataset.time_columns is None and _asks_without_ranges(dataset):
+        whole = dataset.model_copy(update={"time_columns": "none"})
+        return dataset if _describe_changes(run, whole) == CHANGED_RUN_ROWS else whole
     return dataset.model_copy(update={"time_columns": time_columns or dataset.time_columns})
 
 
-def _was_never_asked(dataset: FolderDatasetConfig) -> bool:
+def _asks_without_ranges(dataset: FolderDatasetConfig) -> bool:
     """Return True if training would now ask for `time_columns`, and `none` drops no range."""
     with suppress(UserError, OSError):  # reported when the clips are read
         try:
             list_videos(dataset)
-        except AmbiguityError:
+        except TimeColumnsError:
             return not any(pair.time_range for pair in iter_pairs(dataset))
     return False
 
@@ -166,7 +167,8 @@ def _describe_changes(run: RunFolder, dataset: _Dataset) -> str:
             rows, videos = current
             if videos and trained_videos and videos not in trained_videos:
                 return CHANGED_RUN_CLIPS
-            if rows not in trained_rows:
+            answers = (keeps_frames_with_answer(dataset, recorded) for recorded in trained_rows)
+            if rows not in trained_rows and not any(answers):
                 return CHANGED_RUN_ROWS
     return RUN_CLIPS
 

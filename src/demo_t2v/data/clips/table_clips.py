@@ -22,12 +22,14 @@ from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
 from demo_t2v.data.pairing.finder import VideoFinder
-from demo_t2v.data.pairing.folder_tables import is_likely_table, list_tables
+from demo_t2v.data.pairing.folder_tables import TableRank, list_tables, rank_table
 from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.row_numbers import RowNumbers
 from demo_t2v.data.pairing.rules import is_plain_list
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, collect_columns, read_records
+from demo_t2v.data.pairing.time_question import TimeColumnsError
 from demo_t2v.data.tables import TableRow
+from demo_t2v.data.tables.records import MEDIA_FILE_NAME
 from demo_t2v.data.video.sampling import TimeRange
 
 IMAGE_FOLDER_FPS: Final = 8.0
@@ -36,6 +38,8 @@ _NO_CAPTION: Final = "(no caption)"
 """The default caption, which keeps the reader from refusing clips that have none."""
 _RESULT_COLUMNS: Final = {"name", "prompt", "sha256", "frames"}
 """The columns of a result file of `evaluate`, whose numbers are no times."""
+_GENERAL_EXTENSIONS: Final = (".json", ".jsonl", ".txt")
+"""Formats that also hold logs and notes, so that an unreadable file need not be a table."""
 _WHOLE_VIDEOS: Final = "pass `--time-columns none` to use whole videos"
 
 
@@ -163,8 +167,10 @@ def _open_rows(table: ClipTable) -> VideoClips | None:
         if is_declared:
             raise ClipError(f"{table.folder} is not a folder with a table. Remove --time-columns.")
         return None
-    names = [] if table.file else filter(is_likely_table, list_tables(VideoFinder(table.folder)))
-    files = [table.file] if table.file else [table.folder / name for name in names]
+    if table.file:
+        files = [table.file]
+    else:
+        files = [table.folder / name for name in list_tables(VideoFinder(table.folder))]
     timed = [file for file in files if _may_have_ranges(file, table.time_columns)]
     if not timed and not is_declared:
         return None
@@ -173,7 +179,7 @@ def _open_rows(table: ClipTable) -> VideoClips | None:
     except ClipError as error:
         if isinstance(error, SeveralTablesError):
             error.remedy = f"Keep only one of them in the folder, or {_WHOLE_VIDEOS}."
-        elif not _is_question(error) and not is_declared:
+        elif not isinstance(error, TimeColumnsError) and not is_declared:
             error.remedy = f"A table may have time ranges, so fix this, or {_WHOLE_VIDEOS}."
         raise
 
@@ -187,7 +193,7 @@ def _open_captioned_rows(table: ClipTable, timed: Sequence[Path]) -> VideoClips 
             raise
         return None
     except ClipError as error:
-        if not timed or _is_question(error):
+        if not timed or isinstance(error, TimeColumnsError):
             raise
         return None
     return rows if any(_is_listed(rows, row) for row in range(len(rows))) else None
@@ -211,10 +217,6 @@ def _open_times(table: ClipTable, files: Sequence[Path]) -> VideoClips | None:
     return next(iter(found.values()), None)
 
 
-def _is_question(error: ClipError) -> bool:
-    return "--time-columns" in error.remedy
-
-
 def _open(table: ClipTable) -> VideoClips:
     return VideoClips(
         table.file or table.folder,
@@ -229,25 +231,37 @@ def _open(table: ClipTable) -> VideoClips:
 
 
 def _may_have_ranges(file: Path, time_columns: str | None) -> bool:
-    """Return True if a table has time ranges or unread numbers, or may hide them.
+    """Return True if a table has time ranges or numbers that could be ranges, or may hide them.
 
     This keeps the errors of caption tables away from commands that need no captions.
     """
-    is_json = file.suffix.lower() == ".json"
     try:
         sample = _read_sample(file)
-        if is_plain_list(sample) or collect_columns(sample).keys() >= _RESULT_COLUMNS:
+        if is_plain_list(sample):
             return False
-        is_config = is_json and len(sample) == 1
+        has_other_numbers = _holds_settings_or_results(file, sample)
         column = _find_text_column(sample)
         options = PairingOptions(column, column, None, _NO_CAPTION, time_columns)
-        pairs = pair_videos(None, file, options).pairs
         return any(
-            pair.time_range or (pair.unread and not is_config and RowNumbers(*pair.unread).may_ask)
-            for pair in pairs
+            pair.time_range
+            or (pair.unread and not has_other_numbers and RowNumbers(*pair.unread).may_ask)
+            for pair in pair_videos(None, file, options).pairs
         )
-    except ClipError as error:
-        return isinstance(error, AmbiguityError) or not is_json
+    except ClipError:
+        is_standard = rank_table(file.name) == TableRank.STANDARD_TABLE
+        is_table = is_standard or file.suffix.lower() not in _GENERAL_EXTENSIONS
+        return is_table and file.is_file() and file.stat().st_size > 0
+
+
+def _holds_settings_or_results(file: Path, sample: Sequence[TableRow]) -> bool:
+    """Return True for one JSON record that names no video, and for the results of `evaluate`."""
+    if file.suffix.lower() != ".json":
+        return False
+    if collect_columns(sample).keys() >= _RESULT_COLUMNS:
+        return True
+    names_video = any(MEDIA_FILE_NAME.search(str(cell)) for cell in sample[0].values)
+    is_standard = rank_table(file.name) == TableRank.STANDARD_TABLE
+    return len(sample) == 1 and not names_video and not is_standard
 
 
 def _read_sample(file: Path) -> list[TableRow]:
