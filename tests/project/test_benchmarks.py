@@ -56,6 +56,7 @@ FOLDER = ROOT / "benchmarks"
         ("motion_similarity.py --objects 2", "34 clips: accuracy"),
         ("training_seeds.py --reports 4", "| 5, other seeds |"),
         ("pairing.py --clips 3", "3 rows: "),
+        ("dry_run.py --videos 7", "rows per CPU second"),
         ("output_folder.py --videos 3", "3 videos, one new video: "),
         ("autoencoder.py --clips 1", "1 real clips: object correct in 1, motion correct in 1"),
         ("autoencoder.py --images ROOT/docs/web.png", "web: "),

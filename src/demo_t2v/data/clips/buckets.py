@@ -96,6 +96,8 @@ class ShapeBuckets:
         than `sampling.fps`. If the video is too short for every length, the shortest length is
         returned.
         """
+        if not self.lengths:
+            return self.sampling.frames
         lengths = sorted({*self.lengths, self.sampling.frames})
         rates = {n: replace(self.sampling, frames=n).compute_clip_fps(total, rate) for n in lengths}
         fitting = [n for n in lengths if n <= total and rates[n] <= self.sampling.fps]

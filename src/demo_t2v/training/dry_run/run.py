@@ -58,3 +58,6 @@ def _mark_held_out_rows(listings: Sequence[Listing], count: int) -> None:
             if is_held_out and row.is_usable:
                 row.status = Status.HELD_OUT
                 row.reason = f"`validation_clips` holds out this video. {row.reason}".strip()
+    rows = (row for listing in listings for row in listing.rows)
+    if not any(row.is_usable and row.status is not Status.HELD_OUT for row in rows):
+        raise ConfigError("`validation_clips` leaves no usable row. Reduce it or add more videos.")
