@@ -3,8 +3,8 @@
     python benchmarks/dry_run.py                          # 1,000 videos of 10 s with one row each
     python benchmarks/dry_run.py --videos 10 --seconds 3600 --rows 100000  # hours of footage
 
-The videos are copies of one file of 640x360 pixels at 25 fps. Of every 50, one is corrupt and one is
-missing.
+The videos are copies of one file of 640x360 pixels at 25 fps. Of every 50, one is corrupt and one
+is missing.
 """
 
 from __future__ import annotations

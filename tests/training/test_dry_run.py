@@ -337,6 +337,22 @@ def test_custom_and_synthetic_datasets_list_what_they_can_tell(write_clips):
     assert "clip 2: IndexError" in stderr
 
 
+def test_recipe_lists_each_stage_before_its_base_model_exists(write_clips, caplog):
+    write_clips(SESSIONS[:2])
+    second = CONFIG | {"log_dir": "runs/two/b", "base": "runs/two/a/final", "num_frames": 40}
+    del second["resolution"]
+    stages = [{"name": name, "description": name, "minutes": 1} for name in "ab"]
+    recipe = {"out": "runs/two", "stages": stages, "models": {}}
+    first = CONFIG | {"log_dir": "runs/two/a"}
+    for name, content in {"a": first, "b": second, "recipe": recipe}.items():
+        Path(f"{name}.yaml").write_text(yaml.safe_dump(content))
+    listed, _ = dry_run("--recipe", "recipe.yaml", name="two")
+    expected = [("clips in stage a", "trained"), ("clips in stage b", "unusable")]
+    assert select(listed[::2], "dataset", "status") == expected
+    assert "not found" not in caplog.text
+    assert not Path("runs").exists()
+
+
 def summarize(**options):
     videos = VideoClips("clips", "clips", frames=4, **options)
     return format_summary(videos, sample_row_counts(videos, ()))

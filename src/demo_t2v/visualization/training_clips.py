@@ -20,11 +20,13 @@ from demo_t2v.visualization.grids import (
     make_image_grid,
     sample_thumbnails,
 )
-from demo_t2v.visualization.labels import fit_labels
-from demo_t2v.visualization.text import LINE_HEIGHT, count_label_lines, draw_label
+from demo_t2v.visualization.labels import fit_labels, wrap_label
+from demo_t2v.visualization.text import LINE_HEIGHT, draw_label
 
 _ORIGIN_WIDTH: Final = 220
 """Width in pixels of the column with each clip's row, time and file."""
+_MAX_CAPTION_LENGTH: Final = 400
+"""More characters than a label can show."""
 
 
 def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> list[str]:
@@ -65,11 +67,12 @@ def _draw_origin(lines: Sequence[str]) -> Image.Image:
     label = Image.new("RGB", (_ORIGIN_WIDTH, FRAME_HEIGHT), "white")
     top = (FRAME_HEIGHT - len(lines) * LINE_HEIGHT) // 2
     for number, line in enumerate(lines):
-        text = draw_label(fit_labels([line], _ORIGIN_WIDTH, 1)[0], _ORIGIN_WIDTH, LINE_HEIGHT)
-        label.paste(text, (0, top + number * LINE_HEIGHT))
+        (text,) = fit_labels([line], _ORIGIN_WIDTH, 1, ids=["file"])
+        label.paste(draw_label(text, _ORIGIN_WIDTH, LINE_HEIGHT), (0, top + number * LINE_HEIGHT))
     return label
 
 
 def _draw_caption(caption: str) -> Image.Image:
-    (text,) = fit_labels([caption], CAPTION_WIDTH, count_label_lines(FRAME_HEIGHT))
-    return draw_label(text, CAPTION_WIDTH, FRAME_HEIGHT)
+    # `fit_labels` may add a number, which would look like a row's.
+    lines = wrap_label(caption[:_MAX_CAPTION_LENGTH], CAPTION_WIDTH)
+    return draw_label(" ".join(lines), CAPTION_WIDTH, FRAME_HEIGHT)

@@ -21,7 +21,7 @@ class SheetClip(NamedTuple):
     """A clip on a contact sheet."""
 
     origin: Sequence[str]
-    """Lines such as "row 5, 8.00 to 9.50 s" and the name of the file."""
+    """Lines such as "row 5", "8.00 to 9.50 s" and the name of the file."""
     caption: str
     frames: NDArray[np.uint8]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -13,14 +12,13 @@ from demo_t2v.core.errors import ClipError, UserError, VideoError
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.clips.bad_videos import BadVideoTracker, describe_failure
 from demo_t2v.data.clips.decoded import DecodedClips
-from demo_t2v.data.clips.range_cuts import parse_origin
+from demo_t2v.data.clips.range_cuts import parse_origin, parse_range
 from demo_t2v.data.clips.shards import ShardedClips, StoredSample, list_shard_files
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.summary import RowCounts, Status, format_counts
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.folder import is_still_image
 from demo_t2v.data.video.frame_spans import FrameIndex, FrameSpan, locate_on_grid
-from demo_t2v.data.video.sampling import TimeRange
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig, ToysDatasetConfig
 from demo_t2v.training.data.clip_lists import ANY_SHAPE, list_source_clips
 from demo_t2v.training.data.holdout import ClipList, VideoHoldout
@@ -149,7 +147,7 @@ def _iter_samples(
 
 def _locate_sample(stream: ShardedClips, sample: StoredSample) -> FrameSpan:
     """Return a sample's part of its source video. A cut does not record the frame numbers."""
-    time_range = TimeRange(*json.loads(sample.time_range)) if sample.time_range else None
+    time_range = parse_range(sample.time_range) if sample.time_range else None
     sampling = replace(stream.sampling, time_range=time_range)
     if sample.origin and time_range:
         origin = parse_origin(sample.origin, stream.bad.where)

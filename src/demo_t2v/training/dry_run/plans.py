@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.models.unet import get_downsampling_factor
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, SingleFrameTrainConfig
 from demo_t2v.training.data.stills import make_frame_config
@@ -48,15 +49,21 @@ def plan_config(config: AnyTrainConfig) -> list[DataPlan]:
 def plan_recipe(recipe: Recipe) -> list[DataPlan]:
     """Return the plans of a recipe's stages. Of stages with the same clips, the first is kept."""
     plans: dict[tuple[str, bool], DataPlan] = {}
+    resolutions: dict[Path | None, int] = {}  # of the models that earlier stages will train
     for stage in recipe.config.stages:
-        for plan in plan_config(recipe.load_stage(stage)):
+        config = recipe.load_stage(stage)
+        inherited = resolutions.get(getattr(config, "base", None))
+        if inherited and "resolution" not in config.model_fields_set:
+            config = config.model_copy(update={"resolution": inherited})
+        for plan in plan_config(config):
+            resolutions[RunFolder(config.log_dir).final] = plan.config.resolution
             key = plan.config.model_dump_json(include=_DATA_KEYS), plan.config.latents is None
             plans.setdefault(key, plan._replace(stage=stage.name))
     return [*plans.values()]
 
 
 def _read_outline(model: Path | None) -> ModelOutline | None:
-    """Return a model's outline, or None if there is none, as before an earlier stage has run."""
+    """Return a model's outline, or None if there is no model or it cannot be read."""
     try:
         return read_model_outline(model.as_posix()) if model else None
     except (ModelError, ConnectionError) as error:
