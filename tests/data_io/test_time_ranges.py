@@ -76,6 +76,7 @@ TABLES = [
     "file,start,end,duration,caption / @,0,3,7.5,night / @,3,7.5,7.5,day",
     "file,timestamp,caption / @,0 s to 3 s,night / @,3s to 7s,day",
     "file;timestamp;caption / @;0:00:00,000 --> 0:00:02,900;night / @;3,1-7,5;day",
+    "file,timestamp,caption / @,['0:00' '0:03'],night / @,3 -7,day",
     "file,timestamp,caption / @,[0. 3.],night / @,[3.  7.5],day",
     """video,timestamp,text / film,"[['0:00', '0:03'], ['0:03', '0:07']]",['night' 'day']""",
     "file,start,end,text / @,\"[0, 3]\",\"[3, 7.5]\",['night' 'day']",

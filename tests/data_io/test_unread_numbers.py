@@ -331,6 +331,8 @@ def test_other_content_runs_whole(open_rows, columns, cells):
         ("long", "from,to", [[8, ""]], "from,to:s` gives 8 to 20 s"),
         ("long", "timestamp", [[0], [3]], "row 2.*only a start"),
         ("long", "timestamp", [["1,5"]], "lasts 20"),
+        ("short", "time (h:m:s)", [["0:00:01"]], "only a start"),
+        ("long", "img_h,img_w", [[480, 640]], None),
         ("short", "end_time", [[1]], "only an end"),
     ],
 )
@@ -363,9 +365,10 @@ def test_one_time_asks_for_an_end_column(open_rows, name):
 
 
 @pytest.mark.parametrize(("video", "asks"), [("long", True), ("short", False)])
-def test_one_number_asks_in_a_table_without_a_header(folder, tmp_path, video, asks):
-    table = write_table(tmp_path / "a.csv", [video, 1, "a boat"], [["limit", 3, "a dog"]])
-    with pytest.raises(ClipError, match=r"row 1.*only a start") if asks else nullcontext():
+@pytest.mark.parametrize("first", ["limit", "gone"])
+def test_one_number_asks_in_a_table_without_a_header(folder, tmp_path, first, video, asks):
+    table = write_table(tmp_path / "a.csv", [first, 1, "a boat"], [[video, 3, "a dog"]])
+    with pytest.raises(ClipError, match=r"line 2.*only a start") if asks else nullcontext():
         VideoClips(table, folder)
 
 

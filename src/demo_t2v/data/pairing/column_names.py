@@ -125,8 +125,9 @@ class ColumnName:
             return Content.LENGTH
         if self.has_time_word:
             return Content.TIME
-        is_id = _ends_with(last, tables.IDS) or "".join(last).endswith("id")  # such as `uid`
-        return Content.LABEL if is_id else Content.UNKNOWN
+        if _ends_with(last, tables.IDS | tables.SIDES) or "".join(last).endswith("id"):  # `uid`
+            return Content.LABEL
+        return Content.UNKNOWN
 
     @property
     def _counts_units(self) -> bool:

@@ -41,7 +41,7 @@ OTHER_UNITS: Final = {
     "us": _words("us \u03bcs usec micro micros microsec microsecond microseconds"),
     "ns": _words("ns nano nanos nanosecond nanoseconds"),
     "min": _words("min mins minute minutes"),
-    "h": _words("h hour hours"),
+    "h": _words("hour hours"),
     "ticks": _words("tick ticks pts"),
 }
 TIMES: Final = _words("""
@@ -50,13 +50,13 @@ TIMES: Final = _words("""
 """)
 COUNTS: Final = _words("n nb num count total video")
 """Words that turn a unit into a length, as in `num_frames`."""
-FRACTIONS: Final = _words("% pct percent fraction ratio")
-"""Words that rule out every unit, as in `start_pct`."""
+UNSUPPORTED_UNITS: Final = _words("% pct percent fraction ratio h")
+"""Words that rule out every unit that the question could offer, as in `start_pct`."""
 
 # The exemptions: numbers under these names are not times.
 
 SIZES: Final = _words("""
-    size resolution shape width height h w hw wh dim dims bytes
+    size resolution shape width height hw wh dim dims bytes
     aspect ratio rate fps timezone
 """)
 """Sizes, ratios and rates. The word may be anywhere in the name."""
@@ -64,6 +64,8 @@ SCORES: Final = _words("score scores rating ratings aesthetic aesthetics")
 """The word may be anywhere in the name. The remaining tables apply only to a name's last word."""
 LABELS: Final = _words("label labels class category seed quality aes flow motion hash url")
 IDS: Final = _words("id ids idx index key")
+SIDES: Final = _words("h w")
+"""Like an ID, a height or width under this name is exempt only without a time word."""
 DATES: Final = _words("date year month day")
 TEXTS: Final = _words("""
     cap caps caption captions prompt prompts description descriptions
@@ -74,6 +76,7 @@ PHRASES: Final = {
     "hh mm ss": "ss",
     "h mm ss": "ss",
     "mm ss": "ss",
+    "h m s": "ss",
     "time stamp": "timestamp",
     "time code": "timecode",
     "frame id": "frame",

@@ -63,7 +63,8 @@ class UnreadColumns:
     """
 
     def __init__(self, written: Mapping[str, str], path: Sequence[str], caption: int) -> None:
-        self.has_header = not all(text.isdecimal() for text in written.values())
+        self.has_header = not any(map(_NUMBER.fullmatch, written.values()))
+        """False also if the first row passed for a header, because its video is missing."""
         exempt = {*path, *_list_exempt_names(written)}
         self.columns: list[UnreadColumn] = []
         for position, (name, text) in enumerate(written.items()):

@@ -21,6 +21,8 @@ _NEAR_ZERO: Final = re.compile(r"-0[.,][0-4]\d*")
 
 _DASHES: Final = ("-->", "->", "--", " - ", "\u2013", "\u2014", "to")
 _HYPHEN_AFTER_TIME: Final = re.compile(r"([\d.s])-")
+_HYPHEN_AFTER_SPACE: Final = re.compile(r"([\d.s]) -")
+_ADJACENT_STRINGS: Final = re.compile(r"""(['"])\s+(['"])""")
 _SPACED_UNIT: Final = re.compile(r"(\d) (m?s)\b")
 _SEPARATORS: Final = re.compile(r"""[\s,;|/>~'"()\[\]]+""")
 _AFTER_COLON: Final = re.compile(r":(\d*)")
@@ -71,7 +73,10 @@ def list_ranges(cell: Any, unit: str, is_declared: bool) -> list[tuple[str, str]
     text = format_path(cell)
     if "{" in text and not is_declared:
         raise ValueError(text)
-    value = parse_literal(text) if isinstance(cell, str) and text[:1] in "[({" else None
+    value = None
+    if isinstance(cell, str) and text.startswith(("[", "(", "{")):
+        # NumPy prints `['4' '9']`, which Python would read as one string.
+        value = parse_literal(_ADJACENT_STRINGS.sub(r"\1, \2", text))
     at_colons = is_declared and is_split_at_colons(text, unit)
     times = _flatten(cell if value is None else value, at_colons)
     return [*zip(times[::2], times[1::2], strict=True)]
@@ -108,7 +113,10 @@ def _get_bound(record: Mapping[Any, Any], words: Collection[str]) -> str:
 
 def _split_text(text: str) -> list[str]:
     """Split `4-9`, `4 s to 9 s`, `0-3; 3-7` or NumPy's `[4. 9.]` into times."""
+    is_list = text.startswith(("[", "("))
     text = _SPACED_UNIT.sub(r"\1\2", _mark_dashes(text.strip("[]() ")))
+    if not is_list and "~" not in text and not is_open_end(text.rpartition(" ")[2]):
+        text = _HYPHEN_AFTER_SPACE.sub(r"\1~", text)  # `4 -9` is a range, unlike `[4 -9]`
     parts = [part.strip() for part in text.split("~")]
     if len(parts) == 2 and parts[0] and {*"".join(parts)}.isdisjoint(" ;'\""):
         return parts  # commas are decimal commas, as in `3,1-7,5`

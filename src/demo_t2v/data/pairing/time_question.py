@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.core.shell import join_command
 from demo_t2v.data.pairing.column_names import Content
-from demo_t2v.data.pairing.column_words import FRACTIONS
+from demo_t2v.data.pairing.column_words import UNSUPPORTED_UNITS
 from demo_t2v.data.pairing.columns import format_path
 from demo_t2v.data.pairing.pairs import AmbiguityError
 from demo_t2v.data.pairing.row_numbers import RowNumbers, UnreadColumn
@@ -114,7 +114,7 @@ def _iter_candidates(row: RowNumbers) -> Iterator[_Candidate]:
 def _list_units(candidate: _Candidate) -> list[str]:
     """List the units that all of a candidate's names allow."""
     names = [column.words for column in candidate.columns]
-    if any(name.has(FRACTIONS) for name in names):
+    if any(name.has(UNSUPPORTED_UNITS) for name in names):
         return []
     units = [*dict.fromkeys([*(name.unit for name in names), "frames", *UNITS])]
     return [u for u in units if u in UNITS and all(u in (name.units or UNITS) for name in names)]
