@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 
 from demo_t2v import DemoPipeline
+from demo_t2v.core.library_patches import load_exclusively
 from demo_t2v.loaders import pipeline_folder
 from demo_t2v.loaders.components import DTYPE
 from helpers.lora_families import FAMILIES, build, generate, make_lora
@@ -82,6 +83,23 @@ def test_half_precision_load_equals_that_of_the_libraries(load, family: str, mon
     found = get_tensors(load(family, torch.bfloat16))
     monkeypatch.setattr(pipeline_folder, "load_exclusively", nullcontext)
     torch.testing.assert_close(found, get_tensors(load(family, torch.bfloat16)), atol=0, rtol=0)
+
+
+def test_nested_default_dtypes_apply_to_the_loading_thread() -> None:
+    def find_dtypes() -> list[torch.dtype]:
+        return [torch.zeros(1).dtype, torch.tensor(0.5).dtype, torch.get_default_dtype()]
+
+    with load_exclusively():
+        torch.set_default_dtype(torch.bfloat16)
+        with torch.device("meta"):
+            for dtype in (torch.float32, torch.float16, torch.bfloat16):
+                torch.set_default_dtype(dtype)
+                assert find_dtypes() == [dtype] * 3
+                assert torch.zeros(1).is_meta
+        assert torch.arange(2).dtype == torch.int64
+        assert start(find_dtypes).result(TIMEOUT) == [torch.float32] * 3
+    assert find_dtypes() == [torch.float32] * 3
+    assert not torch.zeros(1).is_meta
 
 
 def test_loads_take_turns(load) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from threading import RLock, get_ident
 from typing import Any, Final
 
@@ -115,6 +114,20 @@ class _DefaultDtype(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self.dtype = self._process_dtype = torch.get_default_dtype()
+        self.activation = ExitStack()
+        self._device: torch.device | None = None
+        """The default device when the mode was turned on, or None while the mode is off."""
+
+    def set_dtype(self, dtype: torch.dtype) -> None:
+        """Set the dtype. The mode slows every operation, so it is on only while it is needed."""
+        self.dtype, device = dtype, torch.empty(0).device
+        if self._device is None and dtype != self._process_dtype:
+            self.activation.enter_context(self)
+            self._device = device
+        # Modes form a stack, so a later `with torch.device(...)` must have ended first.
+        elif self._device == device and dtype == self._process_dtype:
+            self.activation.close()
+            self._device = None
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -134,11 +147,10 @@ class _DefaultDtype(TorchFunctionMode):
 @contextmanager
 def _confine_default_dtype() -> Iterator[None]:
     """Make this thread's calls of `torch.set_default_dtype` apply to no other thread."""
-    # The mode stays on throughout, because modes form a stack with `with torch.device(...)`.
     mode = _DefaultDtype()
     with (
-        mode,
-        patch_in_thread(torch, "set_default_dtype", partial(setattr, mode, "dtype")),
+        mode.activation,
+        patch_in_thread(torch, "set_default_dtype", mode.set_dtype),
         patch_in_thread(torch, "get_default_dtype", lambda: mode.dtype),
     ):
         yield

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import wraps
 from itertools import count
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from diffusers.loaders.lora_base import LoraBaseMixin
 from diffusers.utils.torch_utils import unwrap_module
@@ -31,29 +31,27 @@ from demo_t2v.loaders.offloading import suspend_offloading
 
 _IGNORED_OPTIONS: Final = ("use_safetensors", "low_cpu_mem_usage", "proxies")
 
-MixinT = TypeVar("MixinT", bound="AdapterMixin")
-P = ParamSpec("P")
+MethodT = TypeVar("MethodT", bound=Callable[..., None])
 
 
-def between_calls(
-    method: Callable[Concatenate[MixinT, P], None],
-) -> Callable[Concatenate[MixinT, P], None]:
+def between_calls(method: MethodT) -> MethodT:
     """Make a method wait for the calls of other threads, whose videos it would change."""
 
     @wraps(method)
-    def locked(pipeline: MixinT, /, *args: P.args, **options: P.kwargs) -> None:
+    def locked(pipeline: AdapterMixin, /, *args: Any, **options: Any) -> None:
         with pipeline._lock_loras():
             method(pipeline, *args, **options)
 
-    return locked
+    return cast("MethodT", locked)
 
 
-class _UncompiledComponents(LoraBaseMixin):
+class _UncompiledComponents(LoraBaseMixin):  # type: ignore[misc]
     """Runs diffusers' LoRA methods, which would skip a component that `torch.compile` wraps."""
 
     def __init__(self, networks: Mapping[str, Any]) -> None:
         self._lora_loadable_modules = [*networks]
-        vars(self).update({name: unwrap_module(network) for name, network in networks.items()})
+        for name, network in networks.items():
+            setattr(self, name, unwrap_module(network))
 
 
 class AdapterMixin:
