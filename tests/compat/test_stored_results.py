@@ -455,6 +455,7 @@ def test_labeled_comparison_is_repeated_without_generating_a_video(tmp_path: Pat
     out = stored / "comparison"
     videos = read_times(out, "*/*.mp4", "*/manifest.jsonl")
     scores = {file: read_values(file) for file in out.glob("*.json")}
+    contents = {file.name: file.read_bytes() for file in scores}
     (out / "report.md").unlink()
     succeed(stored, read_lines(stored / "scoring.txt")[0])
     assert read_times(out, "*/*.mp4", "*/manifest.jsonl") == videos
@@ -462,7 +463,8 @@ def test_labeled_comparison_is_repeated_without_generating_a_video(tmp_path: Pat
     for file, values in scores.items():
         assert read_values(file) == pytest.approx(values, rel=0.02), file
     assert FLICKERING in list_tested_metrics((out / "report.md").read_text("utf-8"), "slow", "fast")
-    assert not (out / ".changed").exists()
+    # The scores of the former flow estimator are kept.
+    assert {file.name: file.read_bytes() for file in out.glob(".changed/*/*")} == contents
 
 
 @pytest.mark.slow

@@ -166,19 +166,29 @@ def test_selection_is_seeded_and_leaves_all_real_videos_to_fvd(monkeypatch):
     assert "uses a seeded selection of 2 of 4 clips" in alone.estimates[MOTION_SIMILARITY].notes
 
 
-@pytest.mark.parametrize("folder", ["a", "b"], ids=["same videos", "other videos"])
-def test_scores_of_the_previous_estimator_are_not_tested_against_new_ones(folder, monkeypatch):
+@pytest.mark.parametrize(
+    ("folder", "version", "fault"),
+    [("a", 2, "counts blotches as motion"), ("b", 3, "drops the motion of fast")],
+    ids=["same videos", "other videos"],
+)
+def test_scores_of_a_former_estimator_are_not_tested_against_new_ones(
+    folder, version, fault, monkeypatch
+):
     for name, speed in (("a", 2), ("b", 1), ("right", 3)):
         write_clips(name, slide(speed, seed=len(name)), slide(speed, seed=9))
     with monkeypatch.context() as former:
-        former.setattr(normalized_flow, "VERSION", 2)
+        former.setattr(normalized_flow, "VERSION", version)
         run("evaluate", "videos", "a", "--real", "right", "--out", "old.json")
     run("evaluate", "videos", folder, "--real", "right", "--out", "new.json")
     (section,) = make_sections([Path("old.json"), Path("new.json")])
-    rows = {MOTION_SIMILARITY, f"{MOTION_SIMILARITY} v2", "flow score v2 (Lucas-Kanade)"}
+    rows = {
+        MOTION_SIMILARITY,
+        f"{MOTION_SIMILARITY} v{version}",
+        f"flow score v{version} (Lucas-Kanade)",
+    }
     assert rows < section.metrics.keys()
     assert {metric for metric, *_ in section.tests} == {"temporal flickering"}
-    assert sum("counts blotches as motion" in note for note in section.notes) == 1
+    assert sum(fault in note for note in section.notes) == 1
 
 
 def test_other_references_are_scored_again_and_get_their_own_row_in_a_report():

@@ -73,7 +73,7 @@ def build_sweep(count, num_videos=12):
         "dynamic degree (Lucas-Kanade)": (87.5, 52.91, 97.76, ""),
         "warp error (Lucas-Kanade)": (0.0006601, 0.0003601, 0.0009601, "lower"),
     }
-    settings = {"estimator version": 3}
+    settings = {"estimator version": 4}
     metrics = [
         MetricResult(name, Estimate(value, (low, high), num_videos), settings, better=better)
         for name, (value, low, high, better) in figures.items()

@@ -40,7 +40,7 @@ def make_results(subject, benchmark, index=0, num_videos=24):
         # VBench's static filter keeps another number of videos for each model.
         count = 1875 - 37 * index if name == "VBench temporal flickering" else num_videos
         estimate = Estimate(mean, (mean - margin, mean + margin), count)
-        metrics.append(MetricResult(name, estimate, {"estimator version": 3}, better=better))
+        metrics.append(MetricResult(name, estimate, {"estimator version": 4}, better=better))
         if not name.startswith(UNPAIRED):
             for row, value in zip(rows, values, strict=True):
                 row[name] = value

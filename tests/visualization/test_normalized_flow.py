@@ -100,6 +100,41 @@ def test_blotches_do_not_hide_a_slow_pan():
     assert measure_flow(add_blotches(video, 8, 0.03)) == pytest.approx(1, rel=0.3)
 
 
+def add_changing_star(video, radius, step):
+    """Draw a dark star that moves right, and has another outline and texture in every frame."""
+    size = video.shape[-1]
+    y, x = torch.meshgrid(
+        torch.arange(size) - size / 2, torch.arange(size) - size / 4, indexing="ij"
+    )
+    video = video.clone()
+    for number, frame in enumerate(video):
+        shifted = x - number * step
+        outline = radius * (1 + 0.3 * torch.sin(5 * torch.atan2(y, shifted) + 2 * number))
+        is_inside = torch.hypot(shifted, y) < outline
+        frame[:, is_inside] = 0.3 * texture(size, size)[0][:, is_inside]
+    return video
+
+
+@pytest.mark.parametrize(("radius", "step"), [(12, 22), (24, 28)])
+@pytest.mark.parametrize("gain", [1, 0.3], ids=["bright", "dark"])
+def test_object_that_jumps_and_changes_its_shape_is_motion(radius, step, gain):
+    video = add_changing_star(texture(128, 128).repeat(3, 1, 1, 1), radius, step)
+    expected = step * torch.pi * (radius / 128) ** 2
+    assert measure_flow(gain * video) == pytest.approx(expected, rel=0.4)
+
+
+def test_pan_is_measured_over_fine_texture_that_changes_in_every_frame():
+    ground = 0.35 + 0.3 * texture(128, 152)
+    video = torch.cat([ground[..., left : left + 128] for left in range(0, 32, 8)])
+    assert measure_flow(add_blotches(video, 4, 0.03)) == pytest.approx(8, rel=0.35)
+
+
+def test_sharp_specks_are_not_a_jumping_object():
+    video = add_blotches(texture(128, 128).repeat(5, 1, 1, 1), 4, 0.05)
+    video[..., 56:80, :] = add_blotches(video[..., 56:80, :], 4, 0.15)
+    assert measure_flow(video) < 0.02
+
+
 def test_flicker_draws_no_arrows():
     image = texture(64, 64)
     figures = [draw_flow([to_clip(image, gain * image).frames]) for gain in (1, 1.3)]

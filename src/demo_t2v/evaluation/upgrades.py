@@ -30,8 +30,12 @@ READER_RELEASE: Final = "0.29"
 """The last release that changed the frames that are read from a video, recorded in `versions`."""
 OVERLAPS_KEY: Final = "timestamp repair"
 """A key of `versions` that exists only if a sampled video had a few overlapping timestamps."""
-_OLD_FLOW_FAULTS: Final = {1: "flicker", 2: "blotches"}
-"""What each former version of the default flow estimator counts as motion."""
+_OLD_FLOW_FAULTS: Final = {
+    1: "counts flicker as motion",
+    2: "counts blotches as motion",
+    3: "drops the motion of fast or deforming objects",
+}
+"""The fault of each former version of the default flow estimator."""
 # Formats 1 and 2 have the following details only as text.
 _MISSING_OPTION: Final = re.compile(r"This metric requires .*? (--[a-z0-9-]+)")
 _RETRY_NOTE: Final = re.compile(r"generated ([\d,]+) of .* in float32 after an overflow")
@@ -72,7 +76,7 @@ def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
     if fault := _OLD_FLOW_FAULTS.get(flow_version):
         note = (
             f"the {DEFAULT_FLOW} metrics come from the old estimator (v{flow_version}), which "
-            f"counts {fault} as motion. Evaluate the videos again to compare them with new results"
+            f"{fault}. Evaluate the videos again to compare them with new results"
         )
         upgraded["notes"] = [*tree.get("notes", ()), note]
     versions = tree.get("versions", {})
