@@ -105,5 +105,11 @@ def test_lora_works_with_offloading(seen: dict[str, Any], mode: str) -> None:
     assert seen["lora_errors"][mode] < 0.01
 
 
+def test_simulated_gpu_runs_our_lora_layers(seen: dict[str, Any]) -> None:
+    has_run, error = seen["lora_layers"]
+    assert has_run
+    assert error < 0.01
+
+
 def test_device_map_covers_shared_components(seen: dict[str, Any]) -> None:
     assert seen["shared_vae"] == "pretended"

@@ -27,6 +27,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.inference.runner import Runner
+from demo_t2v.models import lora_layers
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.web.server import open_session
@@ -118,6 +119,16 @@ def measure_offloaded_lora_errors() -> dict[str, float]:
     }
 
 
+def observe_lora_layers() -> tuple[bool, float]:
+    """Return whether our LoRA layers ran instead of peft's, and their error against the CPU."""
+    adapted = loras.make_adapted()
+    expected = loras.denoise(adapted)
+    update = lora_layers._add_linear_update
+    with mock.patch.object(lora_layers, "_add_linear_update", wraps=update) as spy:
+        actual = loras.denoise(adapted.to(KIND))
+    return spy.called, (actual - expected).abs().max().item()
+
+
 def get_shared_vae_device() -> str:
     skipped = dict.fromkeys(("unet", "content_encoder"))
     with mock.patch("diffusers.pipelines.pipeline_utils.SUPPORTED_DEVICE_MAP", [KIND]):
@@ -145,6 +156,7 @@ def main(demo: str) -> dict[str, Any]:
         seen["loaded_with"] = load(wan).plan.offload
     seen["on_gpu"] = list_components_on_gpu()
     seen["lora_errors"] = measure_offloaded_lora_errors()
+    seen["lora_layers"] = observe_lora_layers()
     seen["shared_vae"] = get_shared_vae_device()
     seen |= observe_leftovers(demo, str(wan))
 

@@ -5,7 +5,7 @@ Each includes 0.75 GiB for the driver.
 
 GENERATION = {"none": 7.5, "model": 4.4, "sequential": 1.2}
 """One video of DEMO, by `--offload`."""
-LORA = {8: 6.4, 24: 16.4, 80: 50.5}
+LORA = {8: 6.4, 24: 16.4, 80: 48.3}
 """A LoRA of DEMO, by the size of the GPU."""
 RECIPE = {
     "raft": {1: 10.6, 2: 12.7, 4: 15.8, 8: 19.3},
