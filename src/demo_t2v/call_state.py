@@ -12,11 +12,12 @@ import torch
 from diffusers import SchedulerMixin
 from torch import Tensor, nn
 
+from demo_t2v.core.errors import is_out_of_memory
 from demo_t2v.core.model_locks import lock_pipeline
 from demo_t2v.diffusion.guidance import Denoiser
 from demo_t2v.diffusion.guided_denoiser import GuidedDenoiser
 from demo_t2v.diffusion.noise import NoiseProcess
-from demo_t2v.diffusion.prepared_unet import AvoidableOutOfMemoryError, PreparedUNet
+from demo_t2v.diffusion.prepared_unet import PreparedUNet, mark_as_avoidable
 from demo_t2v.diffusion.sampling import denoising_loop
 from demo_t2v.diffusion.windows import fuse_windows
 
@@ -117,9 +118,9 @@ class CallState:
         )
         try:
             yield
-        except torch.OutOfMemoryError as error:
-            if prepared.holds_memory:
-                raise AvoidableOutOfMemoryError(*error.args) from error
+        except RuntimeError as error:
+            if prepared.holds_memory and is_out_of_memory(error):  # between two passes
+                mark_as_avoidable(error)
             raise
         finally:
             prepared.release()

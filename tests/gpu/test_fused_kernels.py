@@ -162,7 +162,8 @@ def test_vae_starts_the_kernels_only_after_the_unet(
 def test_small_video_alone_does_not_start_the_kernels_on_a_fast_gpu(device, monkeypatch):
     monkeypatch.setattr(fused_kernels, "waits_for_small_passes", lambda _: True)
     pipe = make_pipeline(device)
-    frames = pipe.decode_latents(latents_of(pipe, num_inference_steps=1))
+    monkeypatch.setattr(fused_kernels, "_MAX_SMALL_POSITIONS", 16 * 4 * 4)
+    frames = pipe.decode_latents(torch.randn(1, 4, 20, 4, 4, device=device))  # in windows
     with torch.no_grad():
         encode_clips(pipe.vae, frames * 255)
     assert not fused_kernels._tested

@@ -3,6 +3,7 @@
 import copy
 import weakref
 from collections import Counter
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from torch.nn.utils import parametrizations
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from demo_t2v.call_state import StepObserver
+from demo_t2v.core.devices import get_free_memory
 from demo_t2v.diffusion import prepared_unet
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.models import kernel_dispatch, weight_copies
@@ -111,6 +113,9 @@ def test_copies_are_kept_only_if_they_fit(pipe, monkeypatch, limit, missing, exp
     if limit == "plan":
         pipe.spare_memory = available
     else:
+        size = pipe.unet.config.sample_size
+        guided = torch.empty(2, 4, pipe.unet.config.sample_frames, size, size, dtype=pipe.dtype)
+        available += prepared_unet.bound_activations(pipe.unet, guided)
         monkeypatch.setattr(prepared_unet, "get_free_memory", lambda _: available)
     assert count_reorderings(pipe) == expected
 
@@ -197,15 +202,32 @@ def test_pass_is_not_repeated_if_the_copies_are_not_at_fault(pipe, monkeypatch, 
     assert len(attempts) == 1
 
 
-def test_lack_of_memory_between_passes_costs_the_copies_instead_of_the_batch_size(pipe):
-    steps = []
+@pytest.mark.parametrize(
+    ("kind", "message"),
+    [(torch.OutOfMemoryError, "out of memory"), (RuntimeError, "CUBLAS_STATUS_ALLOC_FAILED")],
+)
+def test_batch_is_repeated_whole_if_memory_runs_out_between_passes(pipe, kind, message):
+    steps, activations = [], []
 
     def preview(step):
         if pipe.call_state.denoiser.prepared.holds_memory:
-            raise torch.OutOfMemoryError("out of memory")
-        steps.append((step.number, len(step.latents)))
+            tensor = torch.ones(1)
+            activations.append(weakref.ref(tensor))
+            raise kind(message)
+        steps.append((step.number, len(step.latents), activations[0]()))
 
     expected = generate_videos(pipe, 2, fused_kernels=True)
     actual = generate_videos(pipe, 2, preview, fused_kernels=True)
-    assert steps == [(number + 1, 2) for number in range(STEPS)]
+    assert steps == [(number + 1, 2, None) for number in range(STEPS)]
     assert np.array_equal(actual, expected)
+
+
+def test_free_memory_excludes_other_programs_and_live_tensors(monkeypatch):
+    gpu = SimpleNamespace(
+        get_device_properties=lambda _: SimpleNamespace(name="GPU", total_memory=100),
+        mem_get_info=lambda _: (40, 100),
+        memory_reserved=lambda _: 30,
+        memory_allocated=lambda _: 25,
+    )
+    monkeypatch.setattr(torch, "get_device_module", lambda _: gpu)
+    assert get_free_memory(torch.device("cuda:0")) == 45

@@ -1,8 +1,11 @@
 """The options `fused_kernels` and `cuda_graphs`, and the VRAM that graphs and copies get."""
 
+import threading
+
 import pytest
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.model_loading import plan_and_load
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
@@ -81,6 +84,22 @@ def test_copies_get_only_the_memory_that_the_plan_leaves_free(offer):
     assert 0 < offer(GIB, videos=2)[1] < GIB
     assert 0 < offer(GIB, is_decoding=True)[1] < GIB
     assert offer(GIB, offload="model")[1] > GIB
+
+
+def test_only_a_batch_that_follows_another_reserves_memory_for_decoding(flat_folder, monkeypatch):
+    config = InferenceConfig(batch_size=1, num_inference_steps=1, num_frames=1)
+    runner, overlaps = plan_and_load(resolve(str(flat_folder)), config), []
+    second_has_started = threading.Event()
+
+    def record(_pipeline, _config, _videos, is_decoding):
+        overlaps.append(is_decoding)
+        if len(overlaps) == 2:
+            second_has_started.set()
+
+    monkeypatch.setattr(runner.placement, "offer_spare_memory", record)
+    jobs = make_jobs([("1", "a car"), ("2", "a fish")], 1, 0, config)
+    runner.run([jobs[:1], jobs[1:]], lambda _: second_has_started.wait(60))
+    assert overlaps == [False, True]
 
 
 def test_graphs_run_only_if_their_pool_fits_next_to_the_plan(offer):

@@ -137,7 +137,7 @@ class WeightsChangedError(CommandStopped):
 
 def is_out_of_memory(error: Exception) -> bool:
     """Return True if `error` is a host or device out-of-memory error, without importing torch."""
-    if isinstance(error, MemoryError) or type(error).__name__.endswith("OutOfMemoryError"):
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
         return True
     has_message = any(words in str(error) for words in _OUT_OF_MEMORY_MESSAGES)
     return isinstance(error, RuntimeError) and has_message

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any, Final
 
 import torch
@@ -16,7 +15,7 @@ from accelerate.hooks import CpuOffload
 from torch import Tensor, nn
 
 from demo_t2v.core import cuda_graphs
-from demo_t2v.core.devices import get_free_memory
+from demo_t2v.core.devices import free_memory, get_free_memory
 from demo_t2v.core.errors import is_out_of_memory, summarize_error
 from demo_t2v.core.messages import warn_once
 from demo_t2v.models.fused_kernels import find_kernels, is_compiled
@@ -32,12 +31,10 @@ MAX_GRAPH_POSITIONS: Final = 1 << 17
 In a larger pass, the CPU launches kernels faster than the GPU runs them, so a graph would only take
 memory.
 """
+_MAX_ACTIVATIONS: Final = 48
+"""A bound on the values that a pass holds per latent position and channel of the first level."""
 _KNOWN_PACKAGES: Final = ("demo_t2v.", "diffusers.", "peft.", "torch.")
 """The packages whose layers do the same work in every pass."""
-
-
-class AvoidableOutOfMemoryError(torch.OutOfMemoryError):
-    """Raised if memory ran out between two passes, while the loop held copies or graphs."""
 
 
 @dataclass(frozen=True)
@@ -61,10 +58,12 @@ class PreparedUNet:
     may_change: bool
     """Whether a user's callback runs between the passes, and could write to a weight unseen."""
     spare_memory: int | None
-    """The bytes that the copies may take, or None for the device's free memory."""
+    """The bytes that the copies may take, or None for the free memory that a pass leaves."""
 
     has_used_kernels: bool = field(default=False, init=False)
     _copies: WeightCopies = field(default_factory=dict, init=False)
+    _keeps_copies: bool | None = field(default=None, init=False)
+    """None until the first pass with the kernels."""
     _graphs: cuda_graphs.GraphCache | None = field(default=None, init=False)
     _frozen_state: list[Any] | None = field(default=None, init=False)
     """The result of `describe_state`, or None if this loop runs without graphs."""
@@ -107,6 +106,7 @@ class PreparedUNet:
             else:
                 raise
         self.release()  # after the handler, whose traceback holds the pass's tensors
+        free_memory()  # cuDNN and cuBLAS cannot allocate from PyTorch's cache
         prediction = self._run_pass(self._plan_pass(inputs[0]), predict, inputs, key)
         if warning:  # only now, because the second attempt shows that the graph was at fault
             warn_once(warning)
@@ -133,12 +133,13 @@ class PreparedUNet:
         if self._is_released:
             return _PassPlan(kernels, None, None)
         # Only the kernels need the weights in another layout.
-        keeps_copies = kernels is not None and self._can_keep_copies
+        if kernels is not None and self._keeps_copies is None:
+            can_reuse = self.passes > 1 and not self.may_change and runs_only_known_code(self.unet)
+            self._keeps_copies = can_reuse and self._has_room_for_copies(latents)
         if suits_graph and self._graphs is None:
             self._graphs = cuda_graphs.GraphCache.open(self.device)
-        return _PassPlan(
-            kernels, self._copies if keeps_copies else None, self._graphs if suits_graph else None
-        )
+        copies = self._copies if kernels is not None and self._keeps_copies else None
+        return _PassPlan(kernels, copies, self._graphs if suits_graph else None)
 
     def _run_pass(
         self,
@@ -153,16 +154,28 @@ class PreparedUNet:
                 return predict(*inputs)
             return plan.graphs.run(predict, *inputs, key=key)
 
-    @cached_property
-    def _can_keep_copies(self) -> bool:
-        """True if the copies would be reused, cannot go stale, and fit."""
-        if self.passes < 2 or self.may_change or not runs_only_known_code(self.unet):
-            return False
+    def _has_room_for_copies(self, latents: Tensor) -> bool:
         spare = self.spare_memory
         if spare is None:
-            offloaded = (w.nbytes for w in self.unet.parameters() if w.device != self.device)
-            spare = get_free_memory(self.device) - sum(offloaded)
+            offloaded = sum(w.nbytes for w in self.unet.parameters() if w.device != self.device)
+            spare = get_free_memory(self.device) - offloaded - bound_activations(self.unet, latents)
         return count_copied_bytes(self.unet) <= spare
+
+
+def bound_activations(unet: Any, latents: Tensor) -> int:
+    """Return more bytes than the activations of a pass on latents (B, C, F, h, w) take."""
+    width: int = unet.config.block_out_channels[0]
+    return _MAX_ACTIVATIONS * width * latents[:, 0].numel() * latents.itemsize
+
+
+def mark_as_avoidable(error: Exception) -> None:
+    """Record on an out-of-memory error that its loop held copies or graphs at the time."""
+    vars(error)["is_avoidable"] = True
+
+
+def is_avoidable(error: Exception) -> bool:
+    """Return True if the call that ran out of memory might fit without copies and graphs."""
+    return getattr(error, "is_avoidable", False)
 
 
 def runs_only_known_code(unet: nn.Module) -> bool:

@@ -55,7 +55,7 @@ class StepState:
 
 
 OnStep = Callable[[StepState], None]
-"""Called after each step of a batch. It can raise CancelledError to stop the run."""
+"""Called after each step of a batch. It can raise CancelledError, but must not change weights."""
 OnProgress = Callable[[int], None]
 """Called with the number of newly completed steps, summed over the videos in the batch.
 

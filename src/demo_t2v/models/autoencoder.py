@@ -16,6 +16,8 @@ from demo_t2v.models.upsampling import use_subpixel_convs
 
 _PIXELS_PER_POSITION: Final = 8 * 8
 """The pixels of one latent position in the official VAE, by which `use_kernels` judges a size."""
+_WINDOW_FRAMES: Final = 16
+"""The frames of the official UNet's window. A longer video does not make its passes larger."""
 
 
 def prepare_vae(vae: AutoencoderKL | None) -> None:
@@ -97,7 +99,8 @@ def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) 
     flat = rearrange(latents, "b c f h w -> (b f) c h w") / vae.config.scaling_factor
     if flat.device.type == "cpu":  # CPU convolutions are fastest in channels-last format
         flat = flat.contiguous(memory_format=torch.channels_last)
-    with use_kernels(vae, flat.to(vae.dtype), flat[:, 0].numel()) as flat:
+    positions = latents[:, 0, :_WINDOW_FRAMES].numel()
+    with use_kernels(vae, flat.to(vae.dtype), positions) as flat:
         decoded = [vae.decode(part).sample for part in torch.split(flat, chunk or len(flat))]
     video = rearrange(torch.cat(decoded), "(b f) c h w -> b f h w c", b=len(latents))
     return (video.float() / 2 + 0.5).clamp(0, 1)

@@ -70,7 +70,7 @@ def find_kernels(
         return None
     if any(width % _WIDTH_MULTIPLE for width in model.config.block_out_channels):
         return None
-    if choice is None and not _is_worthwhile(device, positions):
+    if choice is None and not _prefers_kernels(device, positions):
         return None
     key = device, dtype, has_gradients
     with _lock:
@@ -85,10 +85,10 @@ def find_kernels(
 
 
 @contextmanager
-def follow_unet(has_used_kernels: bool) -> Iterator[None]:
+def match_unet_kernels(has_used_kernels: bool) -> Iterator[None]:
     """Make the VAE's default that of the UNet whose latents it decodes, in this thread and block.
 
-    The VAE runs too briefly to repay Triton's start-up by itself.
+    Starting Triton takes longer than the kernels save in the VAE alone.
     """
     token = _unet_choice.set(has_used_kernels)
     try:
@@ -97,7 +97,7 @@ def follow_unet(has_used_kernels: bool) -> Iterator[None]:
         _unet_choice.reset(token)
 
 
-def _is_worthwhile(device: torch.device, positions: int | None) -> bool:
+def _prefers_kernels(device: torch.device, positions: int | None) -> bool:
     """Return True if a model whose user has made no choice should use the kernels."""
     if (unet_choice := _unet_choice.get()) is not None:
         return unet_choice
@@ -123,7 +123,10 @@ def _warn_about_failure(device: torch.device, reason: str) -> None:
     if reason == _NO_HEADERS:
         advice = "Install Python's headers (python3-dev) to use them."
     else:
-        advice = "They need Triton, a C compiler and a writable TRITON_CACHE_DIR."
+        advice = (
+            "They need Triton, a C compiler and a writable TRITON_CACHE_DIR. To skip them, pass "
+            "--no-fused-kernels."
+        )
     _log.warning(
         "Continuing with PyTorch's kernels, because the fused kernels cannot run on %s (%s). %s",
         device,

@@ -35,7 +35,8 @@ def keep_copies(copies: WeightCopies | None) -> Iterator[None]:
 def reorder_weight(weight: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Return a weight (C', C, k, k) or (C', C, k, 1, 1) as a channels-last tensor of four axes."""
     # A parametrized layer computes a new weight in every pass, whose copy would never be reused.
-    copies = _kept.get() if isinstance(weight, nn.Parameter) else None
+    can_keep = isinstance(weight, nn.Parameter) and not torch.compiler.is_compiling()
+    copies = _kept.get() if can_keep else None
     if copies is not None and weight in copies:
         return copies[weight]
     planar = weight.squeeze(-1) if weight.ndim == 5 else weight

@@ -29,7 +29,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.inference.runner import Runner
 from demo_t2v.models.autoencoder import encode_clips
-from demo_t2v.models.fused_kernels import follow_unet
+from demo_t2v.models.fused_kernels import match_unet_kernels
 from demo_t2v.visualization.frame_overlays import (
     EXPLANATION_COLUMNS,
     draw_color_bar,
@@ -226,7 +226,7 @@ def _generate_with_attention(
     output = runner.denoise([job], on_progress, on_step, output_attention=True)
     assert output.attention is not None
     attention: NDArray[np.float32] = output.attention[0].mean(dim=0).numpy()
-    with follow_unet(output.has_used_kernels):
+    with match_unet_kernels(output.has_used_kernels):
         (frames,) = runner.decode(output.latents)
     if isinstance(frames, ArithmeticError):
         raise frames
