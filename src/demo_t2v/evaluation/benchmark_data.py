@@ -19,7 +19,7 @@ from demo_t2v.core.messages import format_examples, inform, warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.file_types import strip_media_extension
-from demo_t2v.data.pairing.columns import format_path
+from demo_t2v.data.pairing.cells import format_path
 from demo_t2v.data.pairing.tables import collect_columns
 from demo_t2v.evaluation.benchmark_config import Benchmark, list_builtin_benchmarks
 from demo_t2v.evaluation.measured_video import BenchmarkDesign

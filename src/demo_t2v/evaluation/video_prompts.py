@@ -20,8 +20,8 @@ from demo_t2v.data.pairing import (
     VideoCaptionPair,
     pair_videos,
 )
+from demo_t2v.data.pairing.errors import SeveralTablesError
 from demo_t2v.data.pairing.file_names import slugify
-from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
 from demo_t2v.data.tables import TableRow
 from demo_t2v.evaluation.current_videos import select_current_videos

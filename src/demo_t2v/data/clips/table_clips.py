@@ -21,9 +21,9 @@ from demo_t2v.core.progress import report_phase
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
+from demo_t2v.data.pairing.errors import SeveralTablesError
 from demo_t2v.data.pairing.finder import VideoFinder
 from demo_t2v.data.pairing.folder_tables import TableRank, list_tables, rank_table
-from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.row_numbers import RowNumbers
 from demo_t2v.data.pairing.rules import is_plain_list
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, collect_columns, read_records

@@ -8,13 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.pairing.cells import Cells, format_path
+from demo_t2v.data.pairing.errors import AmbiguityError, MissingCaptionsError
 from demo_t2v.data.pairing.finder import ColumnMatch, VideoFinder, is_image
-from demo_t2v.data.pairing.pairs import (
-    AmbiguityError,
-    MissingCaptionsError,
-    PairingOptions,
-    parse_captions,
-)
+from demo_t2v.data.pairing.pairs import PairingOptions, parse_captions
 from demo_t2v.data.tables.columns import (
     CAPTION_COLUMNS,
     PATH_COLUMNS,
@@ -29,9 +26,6 @@ CAPTION_WORD: Final = re.compile(r"caption|prompt|descri|sentence|(?<![a-z])(cap
 """Matches the name of a column or file that probably holds captions."""
 _NOT_CAPTIONS: Final = re.compile(r"negative|^(content|motion)$|(^|_)(id|url|path|file)$")
 
-Cells = Mapping[str, Sequence[Any]]
-"""A mapping from each normalized column name to the cells sampled from that column."""
-
 
 class PathColumn(NamedTuple):
     """A candidate for the path column.
@@ -43,15 +37,6 @@ class PathColumn(NamedTuple):
     match: ColumnMatch
     rivals: tuple[str, ...] = ()
     """Other columns that also name existing videos but assign different videos to the rows."""
-
-
-def format_path(cell: Any) -> str:
-    """Convert a cell to a path, restoring integer IDs that a spreadsheet stored as floats."""
-    if isinstance(cell, str):
-        return cell.strip()
-    if isinstance(cell, float) and cell.is_integer():
-        return str(int(cell))
-    return "" if cell is None else str(cell)
 
 
 def format_names(names: Iterable[str]) -> str:

@@ -11,9 +11,10 @@ from itertools import combinations
 from typing import Final
 
 from demo_t2v.data.file_types import strip_media_extension
-from demo_t2v.data.pairing.columns import format_path
+from demo_t2v.data.pairing.cells import format_path
+from demo_t2v.data.pairing.errors import AmbiguityError
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
-from demo_t2v.data.pairing.pairs import AmbiguityError, PairingResult, VideoCaptionPair
+from demo_t2v.data.pairing.pairs import PairingResult, VideoCaptionPair
 from demo_t2v.data.pairing.tables import collect_columns
 from demo_t2v.data.tables import TableRow
 

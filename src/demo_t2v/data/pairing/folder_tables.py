@@ -18,15 +18,10 @@ from demo_t2v.data.file_types import (
 )
 from demo_t2v.data.folder import warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD
+from demo_t2v.data.pairing.errors import CodePageError, SeveralTablesError
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.lists import split_names_and_captions
-from demo_t2v.data.pairing.pairs import (
-    CodePageError,
-    PairingOptions,
-    PairingResult,
-    SeveralTablesError,
-    VideoCaptionPair,
-)
+from demo_t2v.data.pairing.pairs import PairingOptions, PairingResult, VideoCaptionPair
 from demo_t2v.data.pairing.rules import is_plain_list
 from demo_t2v.data.pairing.sidecars import (
     list_uncaptioned_clips,

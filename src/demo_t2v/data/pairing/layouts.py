@@ -53,6 +53,7 @@ from typing import Final
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
+from demo_t2v.data.pairing.errors import AmbiguityError, CodePageError, MissingCaptionsError
 from demo_t2v.data.pairing.finder import VideoFinder, is_image
 from demo_t2v.data.pairing.folder_tables import (
     TableRank,
@@ -65,14 +66,7 @@ from demo_t2v.data.pairing.folder_tables import (
     read_named_lines,
     warn_about_unpaired_clips,
 )
-from demo_t2v.data.pairing.pairs import (
-    AmbiguityError,
-    CodePageError,
-    MissingCaptionsError,
-    PairingOptions,
-    PairingResult,
-    VideoCaptionPair,
-)
+from demo_t2v.data.pairing.pairs import PairingOptions, PairingResult, VideoCaptionPair
 from demo_t2v.data.pairing.rules import pair_with_file
 from demo_t2v.data.pairing.sidecars import (
     JSON_EXTENSIONS,

@@ -13,14 +13,10 @@ from demo_t2v.core.errors import ClipError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import is_system_file
+from demo_t2v.data.pairing.errors import AmbiguityError, CodePageError
 from demo_t2v.data.pairing.file_names import slugify
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
-from demo_t2v.data.pairing.pairs import (
-    AmbiguityError,
-    CodePageError,
-    PairingOptions,
-    PairingResult,
-)
+from demo_t2v.data.pairing.pairs import PairingOptions, PairingResult
 from demo_t2v.data.pairing.tables import pair_with_table, read_records
 from demo_t2v.data.tables import TableRow
 

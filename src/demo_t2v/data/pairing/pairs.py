@@ -2,47 +2,25 @@
 
 from __future__ import annotations
 
-import ast
-import json
 import re
 import textwrap
 import zlib
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import quote_value
+from demo_t2v.data.pairing.cells import QUOTED, parse_literal
+from demo_t2v.data.pairing.row_numbers import UnreadColumns
+from demo_t2v.data.pairing.time_ranges import TimeColumns
 from demo_t2v.data.video.sampling import TimeRange
 
-if TYPE_CHECKING:
-    from demo_t2v.data.pairing.row_numbers import UnreadColumns
-    from demo_t2v.data.pairing.time_ranges import TimeColumns
-
-QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
 _STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{QUOTED.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
 """Matches the string representation of a list of strings, including NumPy's comma-free format."""
 _NESTED_KEYS: Final = ("caption", "text", "sentence")
 """Keys that may hold the caption text when a caption list contains objects instead of strings."""
-
-
-class AmbiguityError(ClipError):
-    """Raised when videos can be matched to captions in more than one plausible way."""
-
-
-class SeveralTablesError(AmbiguityError):
-    """Raised when a folder contains several tables that could hold the captions."""
-
-
-class CodePageError(AmbiguityError):
-    """Raised when captions are not in a Unicode encoding, so that they must not be passed over."""
-
-
-class MissingCaptionsError(ClipError):
-    """Raised when clips have no caption, as opposed to captions that cannot be read."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +42,7 @@ class PairingOptions:
     time_columns: str | None = None
 
 
-UnreadCells = tuple[str, "UnreadColumns", Sequence[Any]]
+UnreadCells = tuple[str, UnreadColumns, Sequence[Any]]
 """The location, columns and cells of a row that has no time range. Only a sample is parsed."""
 
 
@@ -168,14 +146,6 @@ def _parse_string(literal: str) -> str:
     """Decode a JSON or Python string literal."""
     decoded = parse_literal(literal) if "\\" in literal else None
     return literal[1:-1] if decoded is None else str(decoded)
-
-
-def parse_literal(text: str) -> Any:
-    """Decode a JSON or Python literal, or return None if it is invalid."""
-    for parse in (json.loads, ast.literal_eval):
-        with suppress(ValueError, SyntaxError, TypeError, RecursionError):
-            return parse(text)
-    return None
 
 
 def choose_caption(count: int, key: str, seed: int) -> int:

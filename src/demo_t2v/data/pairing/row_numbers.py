@@ -10,10 +10,9 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
+from demo_t2v.data.pairing.cells import QUOTED, format_path
 from demo_t2v.data.pairing.column_names import ColumnName, Content, split_name
-from demo_t2v.data.pairing.columns import format_path
 from demo_t2v.data.pairing.dates import is_date, is_time_on_day_zero
-from demo_t2v.data.pairing.pairs import QUOTED
 from demo_t2v.data.pairing.time_cells import parse_time
 from demo_t2v.data.pairing.time_ranges import IGNORED_PREFIX, UNITS
 

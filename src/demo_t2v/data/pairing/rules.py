@@ -14,7 +14,8 @@ from pathlib import Path
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
-from demo_t2v.data.pairing.columns import format_path
+from demo_t2v.data.pairing.cells import format_path
+from demo_t2v.data.pairing.errors import AmbiguityError
 from demo_t2v.data.pairing.file_names import (
     check_prompt_folders,
     match_ids_to_numbers,
@@ -22,12 +23,7 @@ from demo_t2v.data.pairing.file_names import (
 )
 from demo_t2v.data.pairing.finder import VideoFinder
 from demo_t2v.data.pairing.lists import pair_with_path_list, split_names_and_captions
-from demo_t2v.data.pairing.pairs import (
-    AmbiguityError,
-    PairingOptions,
-    PairingResult,
-    VideoCaptionPair,
-)
+from demo_t2v.data.pairing.pairs import PairingOptions, PairingResult, VideoCaptionPair
 from demo_t2v.data.pairing.tables import (
     SAMPLE_ROWS,
     RowReader,

@@ -14,11 +14,9 @@ from demo_t2v.core.text_files import EncodingError, read_json, read_text
 from demo_t2v.data.file_types import has_common_extension
 from demo_t2v.data.folder import warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD
+from demo_t2v.data.pairing.errors import AmbiguityError, CodePageError, MissingCaptionsError
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.pairs import (
-    AmbiguityError,
-    CodePageError,
-    MissingCaptionsError,
     PairingOptions,
     PairingResult,
     VideoCaptionPair,

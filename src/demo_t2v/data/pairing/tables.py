@@ -13,19 +13,17 @@ from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.core.path_checks import describe_os_error
 from demo_t2v.core.text_files import EncodingError
+from demo_t2v.data.pairing.cells import Cells, format_path
 from demo_t2v.data.pairing.columns import (
-    Cells,
     PathColumn,
     choose_caption_column,
     choose_path_column,
     format_names,
-    format_path,
     is_text,
 )
+from demo_t2v.data.pairing.errors import AmbiguityError, CodePageError
 from demo_t2v.data.pairing.finder import Lookup, VideoFinder, normalize_name
 from demo_t2v.data.pairing.pairs import (
-    AmbiguityError,
-    CodePageError,
     PairingOptions,
     PairingResult,
     VideoCaptionPair,

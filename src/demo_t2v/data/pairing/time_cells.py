@@ -6,10 +6,9 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from demo_t2v.data.pairing.cells import format_path, parse_literal
 from demo_t2v.data.pairing.column_names import split_name
 from demo_t2v.data.pairing.column_words import ENDS, STARTS
-from demo_t2v.data.pairing.columns import format_path
-from demo_t2v.data.pairing.pairs import parse_literal
 
 _BLANKS: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
 _NUMBER: Final = re.compile(r"(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.core.shell import join_command
+from demo_t2v.data.pairing.cells import format_path
 from demo_t2v.data.pairing.column_names import Content
 from demo_t2v.data.pairing.column_words import UNSUPPORTED_UNITS
-from demo_t2v.data.pairing.columns import format_path
-from demo_t2v.data.pairing.pairs import AmbiguityError
+from demo_t2v.data.pairing.errors import AmbiguityError
 from demo_t2v.data.pairing.row_numbers import RowNumbers, UnreadColumn
 from demo_t2v.data.pairing.time_cells import is_open_end, is_split_at_colons
 from demo_t2v.data.pairing.time_ranges import IGNORED_PREFIX, UNITS, UNREADABLE, TimeColumns

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.pairing import time_cells
+from demo_t2v.data.pairing.cells import Cells, format_path
 from demo_t2v.data.pairing.column_names import ColumnName, Content, split_name
 from demo_t2v.data.pairing.column_words import ENDS, LENGTHS, RANGES, STARTS
 from demo_t2v.data.pairing.column_words import UNITS as UNIT_WORDS
-from demo_t2v.data.pairing.columns import Cells, format_path
 from demo_t2v.data.pairing.dates import is_date, is_time_on_day_zero
-from demo_t2v.data.pairing.pairs import AmbiguityError
+from demo_t2v.data.pairing.errors import AmbiguityError
 from demo_t2v.data.tables import normalize_column_name
 from demo_t2v.data.tables.records import MEDIA_FILE_NAME, get_spreadsheet_error
 from demo_t2v.data.video.sampling import TimeRange

@@ -18,7 +18,7 @@ from itertools import chain, islice, starmap
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.data.pairing.columns import format_path
+from demo_t2v.data.pairing.cells import format_path
 from demo_t2v.data.pairing.finder import is_image
 from demo_t2v.data.pairing.pairs import UnreadCells
 from demo_t2v.data.pairing.row_numbers import NumberCell, RowNumbers, is_after_start
