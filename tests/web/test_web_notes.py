@@ -111,6 +111,13 @@ def test_a_grid_says_what_the_model_ignores(selector):
     assert "the tiger is always orange" in " ".join(request.notes)
 
 
+@pytest.mark.parametrize("motion", ["", "0: it walks to the left; 8: it runs to the right"])
+def test_a_speed_without_effect_gets_no_note_about_its_adverb(selector, motion):
+    notes = list_notes(selector, TIGER, motion, speed="slow", motion_strength=0)
+    assert notes
+    assert all("no effect with a motion strength of 0" in note for note in notes)
+
+
 def test_each_note_about_the_speed_of_a_timeline_names_its_row(selector):
     timeline = "0: it walks to the left; 6: it runs to the right; 12: it jumps"
     walk, run, jump = list_notes(selector, "a dog in the park", timeline, speed="fast")

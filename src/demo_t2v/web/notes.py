@@ -54,11 +54,19 @@ def collect_notes(model: ServedModel, request: GenerationRequest) -> list[str]:
     config = get_model_info(model.pipeline).resolve_config(requested)
     typed = request.make_jobs(model.config, strength)
     jobs = convert_speed_to_adverb(typed, model.info, config, lambda _: None)
-    notes = [note for job in typed for note in _describe_speed(model, job, config)]
+    notes: list[str] = []
+    if _is_speed_used(request, config):
+        notes += [note for job in typed for note in _describe_speed(model, job, config)]
     notes += _describe_prompts(model, request, jobs, config)
     notes += _describe_settings(model, jobs, config)
     notes += _describe_fields_without_effect(request, config)
     return [*filter(None, notes)]
+
+
+def _is_speed_used(request: GenerationRequest, config: ResolvedConfig) -> bool:
+    """Return False if only the motion branch, which a strength of 0 turns off, reads the speed."""
+    is_read_from_prompt = get_built_in_name(config.model) == "toys" and not request.motion_prompt
+    return config.motion_strength != 0 or is_read_from_prompt
 
 
 def _describe_speed(model: ServedModel, job: Job, config: ResolvedConfig) -> Iterator[str]:
@@ -130,7 +138,7 @@ def _describe_fields_without_effect(
         ]
         if request.motion_prompt:
             names.insert(0, "motion_prompt")
-        elif get_built_in_name(config.model) == "toys":  # it also reads the speed from the prompt
+        if _is_speed_used(request, config):
             names = [name for name in names if name != "speed"]
         for name in names:
             yield f"{_quote_label(name)} has no effect with a motion strength of 0."
