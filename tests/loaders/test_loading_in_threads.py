@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from pathlib import Path
 from threading import Barrier, get_ident
@@ -11,11 +11,13 @@ from typing import Any
 
 import pytest
 import torch
+from accelerate import init_empty_weights
+from diffusers.models.modeling_utils import no_init_weights
 from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 
 from demo_t2v import DemoPipeline
-from demo_t2v.core.library_patches import load_exclusively
+from demo_t2v.core.library_patches import load_exclusively, skip_initialization
 from demo_t2v.loaders import pipeline_folder
 from demo_t2v.loaders.components import DTYPE
 from helpers.lora_families import FAMILIES, build, generate, make_lora
@@ -116,6 +118,17 @@ def test_loads_take_turns(load) -> None:
     assert not differ(generate(others[0].result(TIMEOUT)), generate(load("Wan")))
     others[1].result(TIMEOUT)
     assert build_layer().device.type == "cpu"
+
+
+@pytest.mark.parametrize("library_patch", [init_empty_weights, no_init_weights])
+def test_library_load_that_ends_during_a_load_stays_undone(library_patch) -> None:
+    """Loaders such as `AutoencoderKL.from_pretrained` take no turns, and may end at any time."""
+    expected = build_layer()
+    with ExitStack() as library_load:
+        library_load.enter_context(library_patch())
+        with load_exclusively(), init_empty_weights(), skip_initialization():
+            start(library_load.close).result(TIMEOUT)
+    torch.testing.assert_close(build_layer(), expected, atol=0, rtol=0)
 
 
 def test_loading_a_lora_does_not_rewind_the_noise_of_other_threads() -> None:

@@ -3,47 +3,24 @@
 import copy
 import gc
 import weakref
-from concurrent.futures import Future, wait
-from threading import Thread
+from concurrent.futures import wait
+from threading import Barrier
 
 import pytest
 import torch
 
 from demo_t2v import DemoPipeline
+from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.lora.effects import list_lora_layers
 from helpers.backbone_runs import offload_groups_on_cpu
 from helpers.loras import denoise, make_adapted, make_pipeline
 from helpers.pipelines import changed
 from helpers.program import TIMEOUT
+from helpers.threads import after_first_step, start
 from helpers.variations import extended
 
 PADDED = {"num_frames": 3, "window_frames": 2, "window_stride": 2, "num_inference_steps": 2}
 """Two windows that do not overlap, so a fourth frame is denoised and dropped."""
-
-
-def start(function, *args, **options) -> Future:
-    """Run a function in a daemon thread, so that a deadlock fails the test instead of hanging."""
-
-    def run():
-        try:
-            future.set_result(function(*args, **options))
-        except Exception as error:
-            future.set_exception(error)
-
-    future = Future()
-    Thread(target=run, daemon=True).start()
-    return future
-
-
-def after_first_step(action):
-    """Return the arguments for a call that runs `action(pipeline)` after its first step."""
-
-    def callback(pipeline, step, _timestep, tensors):
-        if step == 0:
-            action(pipeline)
-        return tensors
-
-    return {"callback_on_step_end": callback}
 
 
 def share(pipeline, name):
@@ -100,6 +77,27 @@ def test_callback_can_call_a_pipeline_for_which_another_thread_waits():
     second = share(first, "unet")
     start(denoise, first, **after_first_step(preview)).result(TIMEOUT)
     assert torch.equal(waiting[0].result(TIMEOUT), results[0])
+
+
+def test_callbacks_that_call_the_pipelines_of_each_other_corrupt_no_video():
+    """One inner call is refused, because it would reset the scheduler of a running call."""
+
+    def run(own, other):
+        def call_other(_):
+            both_are_running.wait(TIMEOUT)
+            try:
+                other("a car", num_frames=2, num_inference_steps=1, output_type="latent")
+            except UserError as error:
+                refusals.append(str(error))
+
+        return denoise(own, num_inference_steps=3, **after_first_step(call_other))
+
+    pipelines, both_are_running, refusals = [make_pipeline(), make_pipeline()], Barrier(2), []
+    expected = denoise(pipelines[0], num_inference_steps=3)
+    for call in [start(run, *pipelines), start(run, *reversed(pipelines))]:
+        assert torch.equal(call.result(TIMEOUT), expected)
+    (refusal,) = refusals
+    assert "step callback" in refusal
 
 
 def test_call_from_a_callback_keeps_the_padding_and_guidance_of_the_outer_call():

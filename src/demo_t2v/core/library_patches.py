@@ -76,8 +76,11 @@ def patch_in_thread(owner: Any, name: str, replacement: Callable[..., Any]) -> I
     try:
         yield
     finally:
-        setattr(owner, name, original)
-        thread = None  # a module that was imported in the meantime may keep `dispatch`
+        # A library's loader in another thread may have patched the function too. If its patch was
+        # `original` and has ended, restoring it would leave it in place for good.
+        if getattr(owner, name) is dispatch:
+            setattr(owner, name, original)
+        thread = None  # such a loader, or a module imported in the meantime, may keep `dispatch`
 
 
 @contextmanager

@@ -13,6 +13,8 @@ from typing import Any, Final
 
 from diffusers.utils.torch_utils import unwrap_module
 
+from demo_t2v.core.errors import UserError
+
 
 @dataclass(frozen=True, eq=False)
 class _Claim:
@@ -31,25 +33,36 @@ _awaited: Final[dict[int, _Claim]] = {}
 _claims_changed: Final = Condition()
 
 
-def lock_pipeline(pipeline: Any, components: Iterable[Any]) -> AbstractContextManager[None]:
+def lock_pipeline(
+    pipeline: Any, components: Iterable[Any], *, may_interrupt: bool = False
+) -> AbstractContextManager[None]:
     """Lock a pipeline and the given components, which other pipelines may share.
 
     The lock is reentrant. A thread takes all objects at once and holds none of them while it waits,
-    so a running call's callback can call a pipeline for which another thread is waiting. If the
-    callbacks of two threads each need the other's pipeline, one goes ahead while the other waits.
+    so a running call's callback can call a pipeline for which another thread is waiting.
+
+    If the callbacks of two threads each need the other's pipeline, neither call can end first. With
+    `may_interrupt`, the second callback then proceeds between two steps of the other thread's call.
+    Otherwise it raises UserError, because a new call would reset the scheduler of the running one.
     """
     shared = [unwrap_module(component) for component in components if component is not None]
-    return _hold(_Claim(get_ident(), {id(pipeline), *map(id, shared)}))
+    return _hold(_Claim(get_ident(), {id(pipeline), *map(id, shared)}), may_interrupt)
 
 
 @contextmanager
-def _hold(claim: _Claim) -> Iterator[None]:
+def _hold(claim: _Claim, may_interrupt: bool) -> Iterator[None]:
     try:
         with _claims_changed:
             _awaited[claim.thread] = claim
             _claims_changed.notify_all()  # this wait may complete a cycle
             _claims_changed.wait_for(lambda: _can_proceed(claim))
             del _awaited[claim.thread]
+            if _list_holders(claim) and not may_interrupt:
+                raise UserError(
+                    "Cannot call this pipeline from a step callback, because another thread is "
+                    "using it and is waiting for this callback's pipeline. Give each callback a "
+                    "pipeline that shares no model or scheduler with the other thread."
+                )
             _claims.add(claim)
         yield
     finally:

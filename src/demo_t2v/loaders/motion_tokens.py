@@ -213,12 +213,14 @@ class MotionTokenMixin:
         token = MotionToken.read(file)
         name = token.name if name is None else name
         check_token_name(name)
-        if name in self.motion_words:
-            raise MotionTokenError(
-                f"{source}: A motion token named <{name}> is already loaded. Use a different name."
-            )
         model = get_base_model_name(getattr(self, "unet", None))
-        with lock_pipeline(self, [encode.motion_encoder]):  # a call may scale its LoRAs
+        # The check runs the motion encoder, whose LoRAs another thread's call may have scaled.
+        with lock_pipeline(self, [encode.motion_encoder], may_interrupt=True):
+            if name in self.motion_words:
+                raise MotionTokenError(
+                    f"{source}: A motion token named <{name}> is already loaded. Use a different "
+                    "name."
+                )
             check_token_compatibility(token, encode, source, read_base_model(file), model)
             self.motion_words[name] = token.vectors
 

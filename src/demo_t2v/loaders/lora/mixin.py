@@ -70,7 +70,7 @@ class AdapterMixin:
         return _UncompiledComponents(self._lora_networks)
 
     def _lock_loras(self) -> AbstractContextManager[None]:
-        return lock_pipeline(self, self._lora_networks.values())
+        return lock_pipeline(self, self._lora_networks.values(), may_interrupt=True)
 
     @property
     def fused_loras(self) -> set[str]:
