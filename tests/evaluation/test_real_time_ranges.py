@@ -13,6 +13,7 @@ from PIL import Image
 
 from demo_t2v.core.errors import ClipError, EvaluationError, VideoError
 from demo_t2v.data.clips.table_clips import ClipTable
+from demo_t2v.data.clips.timed_tables import list_candidate_tables
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.sampling import ClipSamplingConfig, ConsecutiveSampling
 from demo_t2v.evaluation import frame_stream
@@ -177,6 +178,65 @@ def test_table_can_name_videos_outside_its_folder():
     Path("clips").mkdir()
     write_table(re.sub(r"(\w\.mp4)", r"../footage/\1", RANGES))
     assert [*list_clips()] == [*CLIPS]
+
+
+@pytest.mark.parametrize(
+    ("name", "table"),
+    [
+        ("metadata.csv", "file_name,caption\na.mp4,a café\n".encode("cp1252")),
+        ("budget.csv", "item;cost\ncafé;3\n".encode("cp1252")),
+        ("notes.csv", "Report for May\nitem,cost\n"),
+        ("notes.csv", "\n"),
+        ("budget.xlsx", "corrupt"),
+        ("scenes.csv", "Timecode List:,00:02\nScene,Start,End\n1,00:00,00:02\n"),
+        ("stats.csv", "file,views,likes\na.mp4,2,5\nb.mp4,1,4\n"),
+    ],
+    ids=["captions", "encoding", "ragged", "blank", "workbook", "scenes", "statistics"],
+)
+def test_table_that_shows_no_times_leaves_the_videos_whole(name, table):
+    Path("clips/metadata.csv").unlink()
+    write_table(table, name)
+    assert [*list_clips()] == WHOLE
+    assert [clip.file.name for clip in resolve_motion_clips([Path("clips")], None)[0]] == WHOLE
+
+
+@pytest.mark.parametrize(
+    "table", ["scene,start,end\nkitchen,1,2\ngarden,3,4\n", "loss,time\n0.5,3\n0.25,6\n"]
+)
+def test_table_without_captions_is_not_matched_by_row_order(table):
+    Path("clips/metadata.csv").unlink()
+    for number, name in enumerate(WHOLE):
+        Path("clips", name).rename(f"clips/video{number}.mp4")
+    write_table(table, "log.csv")
+    assert [*list_clips()] == ["video0.mp4", "video1.mp4"]
+
+
+def test_table_of_any_name_gives_ranges_without_captions():
+    Path("clips/metadata.csv").unlink()
+    write_table(re.sub(",(caption|a ...)", "", RANGES), "cuts.csv")
+    assert [*list_clips()] == [*CLIPS]
+    write_table(re.sub(",(caption|a ...)", "", UNKNOWN), "cuts.csv")
+    assert [*list_clips("x,y:s")] == [*CLIPS]
+    write_table('file,segment\na.mp4,"[1, 2]"\n', "cuts.csv")
+    assert [*list_clips()] == [*CLIPS][:1]
+    write_table(RANGES.replace("car", "café").encode("cp1252"), "cuts.csv")
+    with pytest.raises(ClipError, match="UTF-8"):
+        list_clips()
+
+
+def test_annotations_of_single_videos_are_not_tried_as_tables():
+    for name in "ab":
+        write_table("frame,timestamp,x\n1,0.5,3\n", f"{name}.csv")
+    assert list_candidate_tables(Path("clips")) == [Path("clips/metadata.csv")]
+    write_table(RANGES, "a.csv")
+    assert Path("clips/a.csv") in list_candidate_tables(Path("clips"))
+
+
+def test_caption_file_does_not_add_a_video_that_training_omits():
+    write_table(re.sub("b.mp4.*\n", "", RANGES))
+    write_table("a dog", "b.txt")
+    assert VideoClips("clips", "clips").count_files() == 1
+    assert [*list_clips()] == [*CLIPS][:2]
 
 
 def test_tables_without_times_cannot_stop_an_evaluation():
@@ -345,6 +405,7 @@ def test_ranges_for_a_built_in_benchmark_count_as_a_changed_protocol():
     assert list_benchmark_clips(file, option) == [*CLIPS]
     changes = load_benchmark_config(file, [option]).find_changed_settings(file)
     assert changes == {"time_columns": "start,end:s"}
+    assert not load_benchmark_config(file, ["time_columns=none"]).find_changed_settings(file)
 
 
 def test_motion_token_frames_span_each_range():

@@ -100,6 +100,11 @@ class Benchmark(StrictConfig):
     """Columns with the time ranges in the table of `real`, as in training (`--time-columns`).
     Default: `none` for the built-in benchmarks, and otherwise columns with known names."""
 
+    def resolve_time_columns(self) -> str | None:
+        """Return `time_columns`, or its default for this benchmark."""
+        # The annotations of the standard datasets have the times of the uncut sources.
+        return self.time_columns or ("none" if self.name in list_builtin_benchmarks() else None)
+
 
 class FeatureExtractorConfig(StrictConfig):
     """Feature extractors for the metrics. Metrics whose extractor is None are skipped."""
@@ -163,7 +168,9 @@ class BenchmarkConfig(FeatureExtractorConfig, Benchmark):
         written: BenchmarkConfig = load(BenchmarkConfig, file)
         compared = Benchmark.model_fields.keys() - {"prompts", "real"} | {"image_frames"}
         current, original = (
-            config.model_dump(mode="json", include=compared) for config in (self, written)
+            config.model_dump(mode="json", include=compared)
+            | {"time_columns": config.resolve_time_columns()}
+            for config in (self, written)
         )
         return {key: value for key, value in current.items() if value != original[key]}
 

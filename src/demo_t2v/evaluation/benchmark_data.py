@@ -21,7 +21,7 @@ from demo_t2v.data.clips.table_clips import ClipTable
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.cells import format_path
 from demo_t2v.data.pairing.tables import collect_columns
-from demo_t2v.evaluation.benchmark_config import Benchmark, list_builtin_benchmarks
+from demo_t2v.evaluation.benchmark_config import Benchmark
 from demo_t2v.evaluation.measured_video import BenchmarkDesign
 from demo_t2v.evaluation.real_videos import RealVideos
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
@@ -204,9 +204,7 @@ def list_real_videos(
             f"The path to the real videos, {protocol.real}, is not a folder. Pass real=FOLDER, or "
             "real=none to skip the metrics that need real videos."
         )
-    # The annotations of the standard datasets have the times of the uncut sources.
-    default = "none" if protocol.name in list_builtin_benchmarks() else None
-    real = RealVideos(ClipTable(protocol.real, protocol.time_columns or default))
+    real = RealVideos(ClipTable(protocol.real, protocol.resolve_time_columns()))
     videos, out = real.videos, out.resolve()
     if out.is_relative_to(protocol.real.resolve()):
         videos = [video for video in videos if not _is_output(video, out)]

@@ -6,40 +6,35 @@ no captions, and use all videos of a folder whole unless a table gives time rang
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache
-from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.messages import format_count, format_examples, inform, warn_once
 from demo_t2v.core.progress import report_phase
+from demo_t2v.data.clips.timed_tables import (
+    NO_CAPTION,
+    find_text_column,
+    is_meant_for_ranges,
+    list_candidate_tables,
+    may_have_ranges,
+)
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.folder import get_media_type
-from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
+from demo_t2v.data.pairing import AmbiguityError
 from demo_t2v.data.pairing.errors import SeveralTablesError
-from demo_t2v.data.pairing.finder import VideoFinder
-from demo_t2v.data.pairing.folder_tables import TableRank, list_tables, rank_table
-from demo_t2v.data.pairing.row_numbers import RowNumbers
-from demo_t2v.data.pairing.rules import is_plain_list
-from demo_t2v.data.pairing.tables import SAMPLE_ROWS, collect_columns, read_records
+from demo_t2v.data.pairing.folder_tables import rank_table
 from demo_t2v.data.pairing.time_question import TimeColumnsError
-from demo_t2v.data.tables import TableRow
-from demo_t2v.data.tables.records import MEDIA_FILE_NAME
 from demo_t2v.data.video.sampling import TimeRange
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
-_NO_CAPTION: Final = "(no caption)"
-"""The default caption, which keeps the reader from refusing clips that have none."""
-_RESULT_COLUMNS: Final = {"name", "prompt", "sha256", "frames"}
-"""The columns of a result file of `evaluate`, whose numbers are no times."""
-_GENERAL_EXTENSIONS: Final = (".json", ".jsonl", ".txt")
-"""Formats that also hold logs and notes, so that an unreadable file need not be a table."""
+_MAX_TRIED_TABLES: Final = 50
+"""Maximum number of tables without captions to try, because each try searches the folder."""
 _WHOLE_VIDEOS: Final = "pass `--time-columns none` to use whole videos"
 
 
@@ -116,7 +111,7 @@ def read_table_clips(table: ClipTable) -> dict[TableClip, set[str]]:
 
 def _is_listed(rows: VideoClips, row: int) -> bool:
     """Return False for a row that the reader added for a video that the table lacks."""
-    return rows.get_time_range(row) is not None or rows.get_captions(row) != [_NO_CAPTION]
+    return rows.get_time_range(row) is not None or rows.get_table_row(row) is not None
 
 
 def _locate_clips(rows: VideoClips, listed: Sequence[int]) -> Iterator[tuple[int, TableClip]]:
@@ -167,11 +162,8 @@ def _open_rows(table: ClipTable) -> VideoClips | None:
         if is_declared:
             raise ClipError(f"{table.folder} is not a folder with a table. Remove --time-columns.")
         return None
-    if table.file:
-        files = [table.file]
-    else:
-        files = [table.folder / name for name in list_tables(VideoFinder(table.folder))]
-    timed = [file for file in files if _may_have_ranges(file, table.time_columns)]
+    files = [table.file] if table.file else list_candidate_tables(table.folder)
+    timed = [file for file in files if may_have_ranges(file, table.time_columns)]
     if not timed and not is_declared:
         return None
     try:
@@ -196,15 +188,18 @@ def _open_captioned_rows(table: ClipTable, timed: Sequence[Path]) -> VideoClips 
         if not timed or isinstance(error, TimeColumnsError):
             raise
         return None
-    return rows if any(_is_listed(rows, row) for row in range(len(rows))) else None
+    has_captions = any(rows.get_captions(row) != [NO_CAPTION] for row in range(len(rows)))
+    return rows if has_captions or rows.has_time_ranges else None
 
 
 def _open_times(table: ClipTable, files: Sequence[Path]) -> VideoClips | None:
     """Return the rows of the one file that gives these videos ranges, whatever its captions."""
     found = {}
-    for file in files:
-        column = _find_text_column(_read_sample(file))
+    for file in sorted(files, key=lambda file: rank_table(file.name))[:_MAX_TRIED_TABLES]:
+        column = find_text_column(file)
         try:
+            if not table.time_columns and not is_meant_for_ranges(table.folder, file):
+                continue
             rows = _open(replace(table, file=file, caption_column=column))
         except ClipError as error:
             if table.time_columns or isinstance(error, AmbiguityError):
@@ -226,52 +221,5 @@ def _open(table: ClipTable) -> VideoClips:
         path_column=table.path_column,
         caption_column=table.caption_column,
         time_columns=table.time_columns,
-        default_caption=_NO_CAPTION,
+        default_caption=NO_CAPTION,
     )
-
-
-def _may_have_ranges(file: Path, time_columns: str | None) -> bool:
-    """Return True if a table has time ranges or numbers that could be ranges, or may hide them.
-
-    This keeps the errors of caption tables away from commands that need no captions.
-    """
-    try:
-        sample = _read_sample(file)
-        if is_plain_list(sample):
-            return False
-        has_other_numbers = _holds_settings_or_results(file, sample)
-        column = _find_text_column(sample)
-        options = PairingOptions(column, column, None, _NO_CAPTION, time_columns)
-        return any(
-            pair.time_range
-            or (pair.unread and not has_other_numbers and RowNumbers(*pair.unread).may_ask)
-            for pair in pair_videos(None, file, options).pairs
-        )
-    except ClipError:
-        is_standard = rank_table(file.name) == TableRank.STANDARD_TABLE
-        is_table = is_standard or file.suffix.lower() not in _GENERAL_EXTENSIONS
-        return is_table and file.is_file() and file.stat().st_size > 0
-
-
-def _holds_settings_or_results(file: Path, sample: Sequence[TableRow]) -> bool:
-    """Return True for one JSON record that names no video, and for the results of `evaluate`."""
-    if file.suffix.lower() != ".json":
-        return False
-    if collect_columns(sample).keys() >= _RESULT_COLUMNS:
-        return True
-    names_video = any(MEDIA_FILE_NAME.search(str(cell)) for cell in sample[0].values)
-    is_standard = rank_table(file.name) == TableRank.STANDARD_TABLE
-    return len(sample) == 1 and not names_video and not is_standard
-
-
-def _read_sample(file: Path) -> list[TableRow]:
-    return [*islice(read_records(file, PairingOptions()), SAMPLE_ROWS)]
-
-
-def _find_text_column(sample: Sequence[TableRow]) -> str | None:
-    """Return a column that has letters, to stand in for the captions."""
-    columns = collect_columns(sample)
-    with_letters = (
-        name for name, cells in columns.items() if re.search(r"[^\W\d]", str(cells[0] or ""))
-    )
-    return next(chain(with_letters, columns), None)
