@@ -68,3 +68,18 @@ def damage(file: Path, first: int, last: int, intact: float = 0.0, rate: int = 3
                 content[begin:end] = b"\xff" * (end - begin)
     file.write_bytes(content)
     return file
+
+
+def write_variable_rate(file: Path) -> Path:
+    """Write 50 numbered frames at 10 fps, followed by 100 at 20 fps, and return `file`."""
+    ticks = [*range(0, 100, 2), *range(100, 200)]
+    options = {"preset": "ultrafast", "g": "10"}
+    with av.open(str(file), "w") as container:
+        stream = container.add_stream("libx264", rate=20, options=options)
+        stream.height, stream.width, stream.pix_fmt = 32, 32, "yuv420p"
+        for number, tick in enumerate(ticks):
+            frame = av.VideoFrame.from_ndarray(picture(number, 32, 32))
+            frame.pts, frame.time_base = tick, Fraction(1, 20)
+            container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+    return file

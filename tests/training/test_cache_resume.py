@@ -32,7 +32,7 @@ from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.fingerprints import fingerprint_dataset
 from demo_t2v.training.data.video_versions import VideoChangeDetector
 from helpers.datasets import LATENTS, configure, dataset
-from helpers.numbered_videos import write_numbered
+from helpers.numbered_videos import write_numbered, write_variable_rate
 from helpers.run_files import on_rename
 from helpers.systems import needs_launcher
 
@@ -441,6 +441,20 @@ def test_cache_and_run_of_0_32_are_kept_only_with_the_same_frames(
     if option:
         record = ConfigRecord(config, config, config.log_dir / "checkpoints/00000002", 2)
         assert bool(record.list_changes()) != is_kept
+
+
+def test_cache_of_0_32_is_encoded_again_only_for_frames_at_a_variable_rate(
+    world, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 1)
+    table = RangeTable(world, tmp_path)
+    table.write("start_frame,end_frame", "20,26", "20,26", "0,150", "900,1050")
+    for number in (1, 2, 3):
+        write_variable_rate(tmp_path / f"videos/{number}.mp4")
+    with patch.object(VideoClips, "get_time_range", VideoClips.get_table_range):
+        table.encode_as_0_32()
+    assert [*CacheChecker(table.configure()).stale_chunks] == [1]
+    assert [encode(table.configure()), encode(table.configure())] == [1, 0]
 
 
 def test_chunk_is_encoded_again_if_most_videos_are_no_longer_cut(world, tmp_path, monkeypatch):

@@ -4,10 +4,8 @@ import csv
 import json
 import shutil
 from collections import defaultdict
-from fractions import Fraction
 from pathlib import Path
 
-import av
 import pytest
 import yaml
 from PIL import Image
@@ -24,7 +22,7 @@ from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
 from demo_t2v.weights.outline import ModelOutline, read_model_outline
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
-from helpers.numbered_videos import damage, numbers, picture, write_numbered
+from helpers.numbered_videos import damage, numbers, write_numbered, write_variable_rate
 
 HEADER = "file_name,start,end,caption"
 SESSIONS = [f"{video}.mp4,{s},{s + 3},{video} at {s}" for video in "abc" for s in range(0, 18, 3)]
@@ -40,19 +38,6 @@ CONFIG = {
     "resolution": 32,
 }
 QUICK = ("--steps", 1, "preview_prompts=[]", "tensorboard=off")
-
-
-def write_variable_rate(file: Path) -> None:
-    """Write 50 frames at 10 fps, followed by 100 frames at 20 fps."""
-    ticks = [*range(0, 100, 2), *range(100, 200)]
-    with av.open(str(file), "w") as container:
-        stream = container.add_stream("libx264", rate=20, options={"preset": "ultrafast"})
-        stream.height, stream.width, stream.pix_fmt = 32, 32, "yuv420p"
-        for number, tick in enumerate(ticks):
-            frame = av.VideoFrame.from_ndarray(picture(number, 32, 32))
-            frame.pts, frame.time_base = tick, Fraction(1, 20)
-            container.mux(stream.encode(frame))
-        container.mux(stream.encode())
 
 
 @pytest.fixture(scope="module")
@@ -125,8 +110,13 @@ def read_files(folder="."):
             ["variable.mp4,2,2.6,x", "variable.mp4,8,8.6,y"],
             [("20", "25", "trained"), ("110", "121", "trained")],
         ),
+        (
+            "file_name,start_frame,end_frame,caption",
+            ["variable.mp4,20,26,x", "variable.mp4,100,109,y"],
+            [("20", "25", "trained"), ("100", "108", "trained")],
+        ),
     ],
-    ids=["seconds", "frames", "cut video", "variable frame rate"],
+    ids=["seconds", "frames", "cut video", "variable frame rate", "frames at a variable rate"],
 )
 def test_csv_has_the_frames_that_training_receives(write_clips, header, rows, expected):
     write_clips(rows, header)

@@ -99,12 +99,12 @@ class _PacketIndex:
     def locate(self, time_range: TimeRange) -> _Window | None:
         """Return the packets that a range needs, or None if it needs the whole video."""
         ticks = []
-        for total, rate in self.timing.list_grids():
+        for grid in self.timing.list_grids():
             with suppress(VideoError):
-                frames = time_range.locate(total, rate)
-                if len(frames) == total:
+                offset, total, rate = time_range.locate_grid(*grid)
+                if (offset, total, rate) == (0, *grid):
                     return None
-                times = (get_frame_time(index, rate) for index in (frames[0], frames[-1]))
+                times = (offset + get_frame_time(index, rate) for index in (0, total - 1))
                 ticks += [self.first + int(time / self.time_base) for time in times]
         # A range outside the video is reported when it is read, for which any frame will do.
         first, last = min(ticks, default=self.first), max(ticks, default=self.first)

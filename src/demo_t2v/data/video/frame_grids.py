@@ -75,9 +75,10 @@ def select_times(
     grid: tuple[int, Fraction], sampling: ClipSamplingConfig, rng: np.random.Generator | None
 ) -> tuple[list[Fraction], float]:
     """Return the times of a clip's frames in seconds, and the clip's frame rate."""
-    total, rate = grid
-    indices, fps = sampling.select_frames(total, rate, rng)
-    return [get_frame_time(index, rate) for index in indices], fps
+    start, total, rate = sampling.locate_grid(*grid)
+    indices = sampling.sample_indices(total, rate, rng)
+    times = [start + get_frame_time(index, rate) for index in indices]
+    return times, sampling.compute_clip_fps(total, rate)
 
 
 def get_frame_time(index: int, rate: Fraction) -> Fraction:

@@ -21,6 +21,16 @@ RANGE_TOLERANCE: Final = 0.5
 """Seconds by which a video's length may differ from a time that is meant to equal it."""
 _CUT_TOLERANCE: Final = 0.25
 """Fraction of a detected range's length by which a clip that was cut to the range may differ."""
+_MAX_RATE_DENOMINATOR: Final = 100_000
+"""Turns a rate that was computed from rounded times, such as 29.99999999, into an exact one."""
+
+
+class PartGrid(NamedTuple):
+    """The `total` evenly spaced frames at `rate` fps that begin `start` seconds into a video."""
+
+    start: Fraction
+    total: int
+    rate: Fraction
 
 
 class TimeRange(NamedTuple):
@@ -36,10 +46,17 @@ class TimeRange(NamedTuple):
     """Whether `time_columns` gave the range. A cut video must then be as long as the range."""
     is_among_cut_videos: bool = False
     """Whether most videos of the table are as long as their ranges."""
+    num_frames: int = 0
+    """If positive, the seconds stand for this many frames of a video with a variable frame rate."""
+    counted_grid: tuple[int, Fraction] | None = None
+    """The frame count and mean rate of a video with a variable frame rate, whose estimated count
+    cannot tell whether a range in frames is already cut or outside the video."""
 
     @property
     def stored(self) -> tuple[float, ...]:
         """The fields that caches and shards record, with `is_declared` only if it has an effect."""
+        if self.num_frames:
+            return self[:7]
         return self[:5] if self.is_declared and not self.is_uncut else self[:4]
 
     @property
@@ -73,6 +90,7 @@ class TimeRange(NamedTuple):
 
         Such a video is used whole. The result is False if the range is simply the whole video.
         """
+        total, rate = self.counted_grid or (total, rate)
         start, end = self.convert_to_frames(rate)
         if start == 0 and end >= total:
             return False
@@ -89,7 +107,10 @@ class TimeRange(NamedTuple):
         """
         if self.is_already_cut(total, rate):
             return range(total)
+        total, rate = self.counted_grid or (total, rate)
         start, end = self.convert_to_frames(rate)
+        if self.num_frames:  # a frame of the grid shows what is on screen in its middle
+            start, end = start - 0.5, end - 0.5
         if frames := range(*(math.ceil(min(time, total) - 1e-3) for time in (start, end))):
             return frames
         unit, length = ("frames", total) if self.in_frames else ("s", float(total / rate))
@@ -97,6 +118,15 @@ class TimeRange(NamedTuple):
             f"The time range from {self.start:g} to {self.end:g} {unit} is empty or outside the "
             f"video, which lasts {length:g} {unit}."
         )
+
+    def locate_grid(self, total: int, rate: Fraction) -> PartGrid:
+        """Return the frames from which clips are sampled. Raises VideoError as `locate` does."""
+        if self.num_frames:
+            mean_rate = Fraction(self.num_frames / (self.end - self.start))
+            mean_rate = mean_rate.limit_denominator(_MAX_RATE_DENOMINATOR)
+            return PartGrid(Fraction(self.start), self.num_frames, mean_rate)
+        frames = self.locate(total, rate)
+        return PartGrid(frames.start / rate, len(frames), rate)
 
 
 class ClipShape(NamedTuple):
@@ -139,6 +169,12 @@ class ClipSamplingConfig:
             raise VideoError(
                 f"The frame count, frame rate and resolution must be positive, but got {values}."
             )
+
+    def locate_grid(self, total: int, rate: Fraction) -> PartGrid:
+        """Return the part of a video that `time_range` selects, or the whole video."""
+        if self.time_range:
+            return self.time_range.locate_grid(total, rate)
+        return PartGrid(Fraction(0), total, rate)
 
     def select_frames(
         self, total: int, rate: Fraction, rng: np.random.Generator | None

@@ -86,7 +86,7 @@ class ChunkEncoder:
                 continue
             clip = source.add_captions(np.empty(0, np.uint8), row, seed, ())
             times = source.get_stored_range(row) or ()
-            if (found := source.get_time_range(row)) and found.is_single_and_detected:
+            if (found := source.get_table_range(row)) and found.is_single_and_detected:
                 times = (*times, found.is_among_cut_videos)  # decides whether the range applies
             key = _hash_clip(clip, row, segment, digest, _SEGMENT_VERSION, *times)
             if all(key in feature for feature in self._features.values()):

@@ -24,12 +24,12 @@ CUT_EVIDENCE_READER: Final = 6
 
 
 def had_other_cut(source: VideoClips, row: int, reader: int, were_most_cut: bool) -> bool:
-    """Return True if a row's video counted as already cut and no longer does, or the reverse."""
-    found = source.get_time_range(row)
+    """Return True if a row's range selected another part of its video than it does now."""
+    found = source.get_table_range(row)
+    if found and reader < CUT_EVIDENCE_READER and (found.is_single_and_detected or found.in_frames):
+        return not _give_same_frames(source, row, FormerTimeRange(*found))
     if not found or not found.is_single_and_detected:
         return False
-    if reader < CUT_EVIDENCE_READER:
-        return not _give_same_frames(source, row, FormerTimeRange(*found))
     return not _give_same_frames(source, row, found._replace(is_among_cut_videos=were_most_cut))
 
 
@@ -84,7 +84,7 @@ class AnsweredTable:
         """
         for reading in self._readings:
             former = {
-                row: FormerTimeRange(*r[:4]) for row in rows if (r := reading.get_time_range(row))
+                row: FormerTimeRange(*r[:4]) for row in rows if (r := reading.get_table_range(row))
             }
             if former and is_recorded(hash_ranges({row: r.stored for row, r in former.items()})):
                 return all(self._keeps_row(row, former.get(row), used) for row in checked)
@@ -94,7 +94,7 @@ class AnsweredTable:
         source = self.source
         if not source.is_missing(row):
             return _give_same_frames(source, row, former)
-        is_dropped = former is not None and source.get_time_range(row) is None
+        is_dropped = former is not None and source.get_table_range(row) is None
         return not is_dropped or source.get_display_name(row) not in used
 
     @cached_property

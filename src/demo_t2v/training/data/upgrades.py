@@ -12,6 +12,7 @@
 | Before 0.29 | Reader 3 ignores time ranges, and takes stray images for frames |
 | 0.29 | Reader 4 ignores the transparency of a WebM video whose alpha tag is in upper case |
 | 0.29 to 0.32 | Readers 4 and 5 need less evidence to use a video whole as already cut |
+| 0.29 to 0.32 | Readers 4 and 5 place a range in frames on the mean of a variable frame rate |
 """
 
 from __future__ import annotations

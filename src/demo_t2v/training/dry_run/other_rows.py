@@ -18,6 +18,7 @@ from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.summary import RowCounts, Status, format_counts
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.folder import is_still_image
+from demo_t2v.data.video.frame_grids import select_times
 from demo_t2v.data.video.frame_spans import FrameIndex, FrameSpan, locate_on_grid
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig, ToysDatasetConfig
 from demo_t2v.training.data.clip_lists import ANY_SHAPE, list_source_clips
@@ -158,7 +159,7 @@ def _locate_sample(stream: ShardedClips, sample: StoredSample) -> FrameSpan:
     else:
         index = FrameIndex.read(io.BytesIO(sample.video or b""))
         grid, span = index.timing.choose_grid(sampling), index.locate(sampling)
-    sampling.select_frames(*grid, None)  # raises if the part is too short for a clip
+    select_times(grid, sampling, None)  # raises if the part is too short for a clip
     return span
 
 

@@ -83,7 +83,7 @@ def _describe_rows(videos: VideoClips, indices: Sequence[int]) -> Iterator[tuple
                     row.span = frame_index.locate(sampling)
                 else:
                     row.span = locate_on_grid(check.file.frames, check.file.rate, sampling)
-                row.reason = _explain_range(sampling.time_range, check.is_cut)
+                row.reason = _explain_range(videos.get_table_range(index), check.is_cut)
                 row.reason += _explain_repeats(row.span, sampling.frames)
             except (ClipError, VideoError, OSError) as error:
                 row.reject(describe_failure(error))
