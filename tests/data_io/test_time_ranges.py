@@ -415,3 +415,26 @@ def test_pairs_tell_their_row_and_time_columns(open_table, tmp_path, table, expe
     open_table(table)
     pairs = pair_videos(tmp_path, tmp_path / "table.csv").pairs
     assert [(p.row, p.time_columns and p.time_columns.option) for p in pairs] == expected
+
+
+@pytest.mark.usefixtures("open_table")
+@pytest.mark.parametrize("table", ["metadata.csv", "cuts.csv"])
+def test_default_caption_keeps_the_ranges_of_a_table_without_captions(tmp_path, table):
+    def open_folder(header, **options):
+        (tmp_path / table).write_text(f"file_name,{header}\nfilm.mp4,3,7\n")
+        return VideoClips(tmp_path, tmp_path, default_caption="day", **SIZE, **options)
+
+    assert sample(open_folder("start,end"))["day"] <= {*SCENES["day"]}
+    with pytest.raises(ClipError, match="from,to:s"):
+        open_folder("from,to")
+    assert sample(open_folder("from,to", time_columns="from,to:s"))["day"] <= {*SCENES["day"]}
+    assert sample(open_folder("width,height"))["day"] & {*SCENES["night"]}
+
+
+@pytest.mark.usefixtures("open_table")
+def test_table_without_captions_does_not_replace_caption_files(tmp_path):
+    shutil.copy(tmp_path / "film.mp4", tmp_path / "other.mp4")
+    (tmp_path / "film.txt").write_text("day")
+    (tmp_path / "metadata.csv").write_text("file_name,start,end\nfilm.mp4,3,7\nother.mp4,0,3\n")
+    found = sample(VideoClips(tmp_path, tmp_path, default_caption="night", **SIZE))
+    assert_own_scenes(found)

@@ -34,8 +34,9 @@ words are known (`time_ranges`, `column_words`). Other numbers may cause a quest
 (`unread_numbers`).
 
 **What if a clip has no caption?** With a default caption, a clip that is not listed gets its own
-caption file if it has one, and every clip that is left gets the default. Without a default, a clip
-that the table omits is not used, and a missing caption file is an error.
+caption file if it has one, as does a clip in a table that has only times, and every clip that is
+left gets the default. Without a default, a clip that the table omits is not used, and a missing
+caption file is an error.
 
 Two equally plausible answers raise AmbiguityError. Evaluation and `learn-motion` pair only selected
 clips, which changes some rules: see `VideoFinder.has_selected_clips`.
@@ -328,6 +329,8 @@ def apply_default_caption(
     """Add the clips that `pairing` lacks, and give `caption` to each clip that has no caption."""
     pairs = [*pairing.pairs]
     pairs += _pair_unlisted_clips(replace(pairing, pairs=pairs), finder)
+    if pairing.example and not pairing.has_captions:  # the table may have only times
+        pairs = _add_caption_files(pairs, finder, pairing.sources)
     count = sum(not pair.captions and not pair.problem for pair in pairs)
     methods = []
     if count < len(pairs):
@@ -339,6 +342,19 @@ def apply_default_caption(
     if not pairing.has_captions:
         example = pairs[-1] if pairs else None
     return replace(pairing, method=" and ".join(methods), pairs=pairs, example=example)
+
+
+def _add_caption_files(
+    pairs: Sequence[VideoCaptionPair], finder: VideoFinder, tables: Sequence[str]
+) -> list[VideoCaptionPair]:
+    """Give each row without a caption the captions in its clip's own file, if there is one."""
+    own = _pair_unlisted_clips(PairingResult("", [], None, tables), finder)
+    by_clip = {pair.key: pair.captions for pair in own}
+    captioned = []
+    for pair in pairs:
+        clip = next(iter(finder.find_referenced_files(pair.key)), pair.key)
+        captioned.append(pair._replace(captions=pair.captions or by_clip.get(clip, ())))
+    return captioned
 
 
 def _pair_unlisted_clips(pairing: PairingResult, finder: VideoFinder) -> list[VideoCaptionPair]:

@@ -21,7 +21,7 @@ from demo_t2v.data.pairing.columns import (
     format_names,
     is_text,
 )
-from demo_t2v.data.pairing.errors import AmbiguityError, CodePageError
+from demo_t2v.data.pairing.errors import AmbiguityError, CodePageError, MissingCaptionsError
 from demo_t2v.data.pairing.finder import Lookup, VideoFinder, normalize_name
 from demo_t2v.data.pairing.pairs import (
     PairingOptions,
@@ -162,13 +162,22 @@ class RowReader:
         self._table, self._path = table, path
         columns = collect_columns(sample)
         self._needs_captions = options.default_caption is None
-        self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
         self._text_parts = [name for name in _PARTS if any(map(is_text, columns.get(name, ())))]
         """In the other parts, only cells with text count, since `motion` may be a score."""
         written: dict[str, str] = {}
         for header in dict.fromkeys(record.header for record in sample):
             written |= _map_to_written_names(header)
         self.ranges = RangeReader(columns, written, options.time_columns if is_training else "none")
+        try:
+            self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
+        except MissingCaptionsError:
+            # With a default caption, a table may give only the times.
+            has_times = self.ranges.names or (
+                self.ranges.is_detected and UnreadColumns(written, path, caption=-1).times
+            )
+            if self._needs_captions or not (path and has_times):
+                raise
+            self._caption, self._alternatives = None, []
         self._keeps_error_rows = is_training and self._needs_captions and bool(path)
 
     def describe(self) -> str:
@@ -177,7 +186,7 @@ class RowReader:
         others = format_names(self._alternatives)
         hint = f"; --caption-column selects {others} instead" if others else ""
         times = f"times in {format_names(self.ranges.names)}, " if self.ranges.names else ""
-        return f"{times}captions in {format_names(names)}{hint}"
+        return f"{times}captions in {format_names(names)}{hint}" if names else f"{times}no captions"
 
     def read(self, records: Iterable[TableRow], warn: bool = False) -> Iterator[VideoCaptionPair]:
         """Yield a video-caption pair for each record and time range.
