@@ -65,7 +65,7 @@ TABLES = [
     "file,start_frame_idx,end_frame_idx,caption / @,0,24,night / @,24,60,day",
     "file,start (mm:ss),end (mm:ss),caption / @,0:00,0:03,night / @,0:03,0:07,day",
     "file,start_in_seconds,end_in_seconds,caption / @,0,3,night / @,3,7.5,day",
-    "file,start_time_rel,end_time_rel,caption / @,0,3,night / @,3,7.5,day",
+    "file,orig_start_time,orig_end_time,caption / @,0,3,night / @,3,7.5,day",
     "file,clip_start,clip_end,caption / @,0,3,night / @,3,7.5,day",
     "file,narration_start_sec,narration_end_sec,caption / @,0,3,night / @,3,7.5,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",
@@ -143,7 +143,8 @@ def test_range_outside_its_video_is_no_evidence_of_a_cut(open_table, times):
         (["600,607.5"] * 4, None, [60, 60, 16]),
         (["600,607.5"] * 4, "start,end:s", [None, 12, 16]),
         (["600,607.5"] * 3, None, [None, 12, 16]),  # only half are cut
-        (["600,607.5", "600,609", "0,7.5", "30,36.5"], None, [60, 60, 16]),
+        (["600,607.5", "600,609", "1,8.5", "30,36.5", "0,7.5"], None, [60, 60, 16]),
+        (["0,7.5"] * 4, None, [None, 12, 16]),  # uncut videos have such ranges too
     ],
 )
 def test_range_past_its_video_counts_as_cut_if_most_videos_are(

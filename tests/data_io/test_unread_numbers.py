@@ -7,6 +7,7 @@ import shlex
 from contextlib import nullcontext
 from fractions import Fraction
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -204,6 +205,10 @@ def test_public_dataset_with_long_videos(folder, tmp_path, name, extension):
         ("start,take,length", [8, 1, 4], "start+length:s"),
         ("length,offset", [4, 8], "offset+length:s"),
         ("from,to", ["0:08", "0:12"], "from,to:s"),
+        *((f"{name},duration", [8, 4], f"{name}+duration:s") for name in ("position", "inpoint")),
+        ("relative_start,relative_end", [8, 12], "relative_start,relative_end:s"),
+        ("time_text", ["0:08-0:12"], "time_text:s"),
+        ("candidate", [[8, 12]], "candidate:s"),
         ("first_frame,last_frame", [16, 24], "first_frame,last_frame:frames"),
         ("from_frame_id,to_frame_id", [16, 24], "from_frame_id,to_frame_id:frames"),
         ("start_us,end_us", [8 * 10**6, 12 * 10**6], "start_us,end_us:us"),
@@ -257,6 +262,7 @@ def test_offered_answers_work(open_rows, columns, cells, answer):
         ("score", [[8, 12]]),
         ("context", [[8, 12]]),
         *((f"start_{unit},end_{unit}", [0.2, 0.5]) for unit in ("ratio", "frame_pct")),
+        *((f"from_{unit},to_{unit}", [0.2, 0.5]) for unit in ("ratio", "time_ratio")),
         ("in_idx,out_idx", [16, 24]),
         ("duration", ["8-12"]),
     ],
@@ -294,6 +300,9 @@ def test_two_numbers_in_any_form_ask(open_rows, columns, cells):
         ("frames,seconds", [40, 20]),
         ("frame_rate,frame_width,time_score,frames_per_second", [2, 16, 0.9, 2]),
         ("text_to_video_score,filesize,youtubeid,start_date", [0.9, 1234, 77, 20240501]),
+        ("in_aspect_ratio,signal_to_noise_ratio,time_ratio,in_fps", [1.5, 22, 0.5, 30]),
+        ("total_time,run_time,time_base,last_update", [20, 20, "1/12288", 20240501]),
+        ("position,duration", [3, 20]),
         ("weekend", [2]),
         ("t5_tokens", [12]),
         ("start_frame", [1]),
@@ -386,6 +395,7 @@ def test_question_does_not_offer_to_split_a_clock_time(open_rows, name, cell):
         ("from,to", [8, 12], ["from,to:s", "from,to:frames"]),
         ("from,to", [8.5, 12], ["from,to:s"]),
         ("from,to", [16, 36], ["from,to:frames"]),
+        ("a,b", ["2,5", "7,5"], ["a,b:s"]),
         ("lead_time,annotator,segments", [63.2, 1, [{"start": 8.5, "end": 12}]], ["segments:s"]),
         ("relevance,take,length", [7, 700, 20], ["START,END:UNIT"]),
     ],
@@ -426,14 +436,18 @@ def test_copies_of_a_table_in_two_formats_count_as_one(tmp_path):
     assert len([*pair_videos(tmp_path).pairs]) == 1
 
 
-def ask_about_rows(monkeypatch, header, rows, long=()):
+def ask_about_rows(monkeypatch, header, rows, long=(), missing=(), rows_per_video=1):
     """Check rows of videos that last 2 s, or 20 s if `long`, and return how many were opened."""
-    monkeypatch.setattr(video_samples, "find_video", lambda _, key: Mock(number=int(key)))
+
+    def find_video(_, key):
+        return SimpleNamespace(number=int(key), exists=lambda: int(key) not in missing)
+
+    monkeypatch.setattr(video_samples, "find_video", find_video)
     monkeypatch.setattr(unread_numbers, "read_stated_seconds", lambda _: None)
     measure = Mock(side_effect=lambda file: (1, 20 if file.number in long else 2, Fraction(1)))
     check, columns = UnreadNumberCheck(), UnreadColumns({name: name for name in header}, (), -1)
     for number, row in enumerate(rows):
-        check.add(str(number), (f"row {number}", columns, row))
+        check.add(str(number // rows_per_video), (f"row {number}", columns, row))
     check.ask(Path(), measure, has_ranges=False)
     return measure.call_count
 
@@ -445,11 +459,36 @@ def test_at_most_200_videos_from_the_whole_table_are_opened(monkeypatch, long):
         ask_about_rows(monkeypatch, ["x"], [["8-12"]] * 6000, long)
 
 
-@pytest.mark.parametrize(("header", "usual"), [(["take", "time"], "0"), (["take", "x"], "")])
-def test_one_row_with_numbers_is_found_in_a_long_table(monkeypatch, header, usual):
-    rows = [["1", "8" if number == 7777 else usual] for number in range(10_000)]
-    with pytest.raises(ClipError, match="row 7777"):
-        ask_about_rows(monkeypatch, header, rows, long=[7777])
+@pytest.mark.parametrize(
+    ("header", "usual", "rare"),
+    [
+        ("take,time", ["1", "0"], ["1", "8"]),
+        *(("take,x", ["1", cell], ["1", "8"]) for cell in ("", "N/A", "2024-05-01")),
+        *(("x", [cell], ["8-12"]) for cell in ("full", "0", "take 2 of 3")),
+        ("frames,x", ["2", "all"], ["20", "8-12"]),
+        ("views,likes,x", ["1", "2", ""], ["1", "2", "8-12"]),
+    ],
+)
+def test_one_row_with_numbers_is_found_in_a_long_table(monkeypatch, header, usual, rare):
+    rows = [rare if number == 3777 else usual for number in range(5000)]
+    with pytest.raises(ClipError, match="row 3777"):
+        ask_about_rows(monkeypatch, header.split(","), rows, long=[3777])
+
+
+def test_repeated_rows_do_not_hide_different_numbers_in_a_long_table(monkeypatch):
+    rows = ([["0-1"]] * 5 + [["1-2"]] * 5) * 1000
+    with pytest.raises(ClipError, match="different numbers"):
+        ask_about_rows(monkeypatch, ["x"], rows, missing=range(200), rows_per_video=10)
+
+
+def test_videos_of_other_rows_do_not_hide_that_the_sampled_ones_are_missing(monkeypatch):
+    rows = [["2", "0"]] + [["2", "8"]] * 3000
+    with pytest.raises(ClipError, match="sampled videos are missing"):
+        ask_about_rows(monkeypatch, ["frames", "time"], rows, missing=range(1, 3001))
+
+
+def test_long_table_with_only_lengths_needs_no_videos(monkeypatch):
+    assert ask_about_rows(monkeypatch, ["seconds"], [["2"]] * 3000, missing=range(3000)) == 0
 
 
 def test_long_table_asks_if_none_of_its_sampled_videos_exists(open_rows, monkeypatch):

@@ -466,6 +466,39 @@ def test_chunk_is_encoded_again_if_most_videos_are_no_longer_cut(world, tmp_path
     assert [*CacheChecker(table.configure()).stale_chunks] == [0, 3, 4]
 
 
+def test_checked_chunk_of_0_32_is_checked_again_if_most_videos_are_no_longer_cut(
+    world, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 1)
+    table, rows = RangeTable(world, tmp_path), ["7,14", "60,70", "60,70"]
+    table.write("start,end", *rows)
+    table.encode_as_0_32()
+    assert not CacheChecker(table.configure()).stale_chunks
+    table.write("start,end", *rows, "2,4", "2,4")
+    assert [*CacheChecker(table.configure()).stale_chunks] == [0, 3, 4]
+
+
+@pytest.mark.parametrize("from_0_32", [False, True])
+def test_replacement_from_another_chunk_is_encoded_again_if_it_is_no_longer_cut(
+    world, tmp_path, monkeypatch, from_0_32
+):
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 1)
+    table, other = RangeTable(world, tmp_path), "2,4" if from_0_32 else "60,70"
+    rows = ["soon,4", other, other, "7,14", other]
+    if from_0_32:
+        table.write("start,end", *rows)
+        table.encode_as_0_32()
+    else:
+        table.write("start,end", *rows)
+        encode(table.configure())
+        table.write("start,end", *rows, "2,4", "2,4")
+    config = table.configure()
+    assert read_clips(config.latents, 0).videos == ["3"]
+    assert CacheChecker(config).stale_chunks.keys() - {5, 6} == {0, 3}
+    encode(config)
+    assert not CacheChecker(config).stale_chunks
+
+
 def test_saved_parts_of_another_time_range_are_not_reused(world, tmp_path):
     video, table = add_video(tmp_path / "videos", "a", 60), tmp_path / "videos/table.csv"
     video.with_suffix(".txt").unlink()

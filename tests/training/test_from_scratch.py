@@ -19,7 +19,8 @@ from PIL import Image
 from demo_t2v.config import load
 from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.core.shell import split_command
-from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips import VideoClips, video_clips
+from demo_t2v.data.clips.cut_videos import FormerTimeRange
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
 from demo_t2v.data.pairing.unread_numbers import UnreadNumberCheck
 from demo_t2v.data.video import ClipSamplingConfig, write_video
@@ -28,6 +29,7 @@ from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.base_check import diagnose_base_model, measure_psnr
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
+from demo_t2v.training.recipe import from_scratch
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.scratch_stages import choose_size
 from demo_t2v.training.tasks import make_task
@@ -122,6 +124,26 @@ def test_an_unfinished_run_accepts_and_remembers_time_columns(tmp_path: Path) ->
         prepare_from_scratch(clips, run, overrides=[f"train_dataset.time_columns={option}"])
         prepare_from_scratch(clips, run)
         assert sum(segment.length for segment in read_index(run / "clips")[1]) == frames
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("times", "is_kept"), [("100,130", True), ("1,3", False)])
+def test_none_keeps_the_clips_that_0_32_decoded_whole(tmp_path: Path, times, is_kept) -> None:
+    clips, run = tmp_path / "clips", tmp_path / "run"
+    clips.mkdir()
+    write_ramp(clips / "a.mp4", 48, 8)
+    (clips / "metadata.csv").write_text(f"file,start,end,caption\na.mp4,{times},a light")
+    with (
+        patch.object(video_clips, "TimeRange", FormerTimeRange),
+        patch.object(from_scratch, "READER_VERSION", 5),
+    ):
+        prepare_from_scratch(clips, run, overrides=SHORT)
+    frames = run / "clips/frames.bin"
+    os.utime(frames, (1, 1))
+    for overrides in (["train_dataset.time_columns=none"], []):
+        prepare_from_scratch(clips, run, overrides=overrides)
+        assert (frames.stat().st_mtime == 1) == is_kept
+        assert sum(segment.length for segment in read_index(run / "clips")[1]) == 48
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from demo_t2v.data.pairing.video_samples import (
     FIRST_VIDEOS,
     MAX_SAMPLED_ROWS,
     Measure,
+    VideoLength,
     iter_existing_files,
     measure_video,
     spread_keys,
@@ -39,12 +40,18 @@ def are_most_videos_cut(
     ranges = {key: found for key, found in map(get_row, rows) if key and found}
     if not any(found.is_single_and_detected for found in ranges.values()):
         return False
-    votes = [
-        ranges[key].matches_length(video.frames, video.rate)
-        for key, file in iter_existing_files(folder, spread_keys([*ranges]))
-        if (video := measure_video(key, file, measure))
-    ]
-    return 2 * sum(votes) > len(votes) if votes else None
+    files = iter_existing_files(folder, spread_keys([*ranges]))
+    videos = [video for key, file in files if (video := measure_video(key, file, measure))]
+    votes = [vote for video in videos if (vote := _is_cut(video, ranges[video.key])) is not None]
+    return 2 * sum(votes) > len(votes) if videos else None
+
+
+def _is_cut(video: VideoLength, time_range: TimeRange) -> bool | None:
+    """Return None for a range that spans its video from the start, as an uncut video's may too."""
+    if not time_range.matches_length(video.frames, video.rate):
+        return False
+    start, _ = time_range.convert_to_frames(video.rate)
+    return True if start > RANGE_TOLERANCE * video.rate else None
 
 
 class FormerTimeRange(TimeRange):

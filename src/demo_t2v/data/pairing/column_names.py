@@ -30,8 +30,9 @@ _STARTS: Final = tables.STARTS | tables.OTHER_STARTS
 _ENDS: Final = tables.ENDS | tables.OTHER_ENDS
 _LENGTHS: Final = tables.LENGTHS | tables.OTHER_LENGTHS
 _TIME_WORDS: Final = tables.TIMES.union(_STARTS, _ENDS, _UNIT_OF_WORD)
-_KNOWN_WORDS: Final = _READ_WORDS.union(
-    _TIME_WORDS, _LENGTHS, tables.COUNTS, tables.SIZES, tables.SCORES, tables.IDS, tables.DATES
+_EXEMPT_WORDS: Final = tables.SIZES | tables.SCORES | tables.IDS | tables.DATES
+_KNOWN_WORDS: Final = (
+    _READ_WORDS | _TIME_WORDS | _LENGTHS | _EXEMPT_WORDS | tables.COUNTS | tables.POSITIONS
 )
 
 
@@ -111,13 +112,15 @@ class ColumnName:
     def content(self) -> Content:
         """What the column's numbers may be. The first rule that fits decides."""
         last = self.words[-1:]
-        if _ends_with(last, tables.DATES):
+        if not tables.DATES.isdisjoint(last):
             return Content.EXEMPT
-        if self.has(tables.STARTS | tables.ENDS):
+        if _ends_with(last, tables.DATES):  # `uploaddate`, but also `candidate`
+            return Content.LABEL
+        if self.has(tables.STARTS | tables.ENDS) or self._is_bound_as_ratio:
             return Content.TIME
         if _ends_with(self.words, tables.SIZES):
             return Content.EXEMPT
-        if not tables.TEXTS.isdisjoint(last):
+        if not tables.TEXTS.isdisjoint(last) and not self.has(tables.TIMES):
             return Content.TEXT
         if _ends_with(self.words, tables.SCORES) or _ends_with(last, tables.LABELS):
             return Content.LABEL
@@ -128,6 +131,11 @@ class ColumnName:
         if _ends_with(last, tables.IDS | tables.SIDES) or "".join(last).endswith("id"):  # `uid`
             return Content.LABEL
         return Content.UNKNOWN
+
+    @property
+    def _is_bound_as_ratio(self) -> bool:
+        """True for `from_ratio`, but not for `in_aspect_ratio` or `signal_to_noise_ratio`."""
+        return self.has(_STARTS | _ENDS) and self.without(_READ_WORDS | _TIME_WORDS) == ("ratio",)
 
     @property
     def _counts_units(self) -> bool:

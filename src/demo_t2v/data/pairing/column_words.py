@@ -28,14 +28,16 @@ UNITS: Final = {
 FILLERS: Final = _words("""
     time times timecode t at offset
     action caption clip event narration scene shot source video
-    orig original rel relative abs absolute raw str float
+    orig original str float
 """)
 """Words that do not change a name's meaning, as in `clip_start_time`."""
 
 # These words also suggest a time, but too vaguely to be read. The command asks instead.
 
-OTHER_STARTS: Final = _words("from in first onset offset since beginning")
+OTHER_STARTS: Final = _words("from in first onset offset since beginning starting")
 OTHER_ENDS: Final = _words("to out last offset until till finish ending")
+POSITIONS: Final = _words("position pos point seek cue")
+"""Words that count as a start only next to a length."""
 OTHER_LENGTHS: Final = _words("dur length len runtime nframes")
 OTHER_UNITS: Final = {
     "us": _words("us \u03bcs usec micro micros microsec microsecond microseconds"),
@@ -85,5 +87,8 @@ PHRASES: Final = {
     "frame num": "frame",
     "frame number": "frame",
     "frames per second": "fps",
+    "time base": "rate",
+    "total time": "length",
+    "run time": "length",
 }
 """Words that are replaced with one word before the lookup, in this order."""

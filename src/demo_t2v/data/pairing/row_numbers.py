@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from demo_t2v.data.pairing.cells import QUOTED, format_path
 from demo_t2v.data.pairing.column_names import ColumnName, Content, split_name
+from demo_t2v.data.pairing.column_words import POSITIONS
 from demo_t2v.data.pairing.dates import is_date, is_time_on_day_zero
 from demo_t2v.data.pairing.time_cells import parse_time
 from demo_t2v.data.pairing.time_ranges import IGNORED_PREFIX, UNITS
@@ -25,6 +26,10 @@ _ABOUT_ZERO: Final = {"s": 0.1, "ms": 100, "us": 100_000, "frames": 1}
 """The latest time in each unit that is still the start of a video."""
 
 _NUMBER: Final = re.compile(r"\d+(?:\.\d+)?")
+_PLAIN_NUMBER: Final = re.compile(r"\d{1,9}(?:\.\d+)?")
+"""Matches a number with too few digits to be a Unix time."""
+_CLEARLY_NO_TIME: Final = re.compile(r"\D*+|20\d\d-\d\d-\d.*|https?://.*|[\da-f]{32,}")
+"""A shortcut for the commonest cells: those without digits, ISO dates, URLs and hashes."""
 _KEY: Final = re.compile(r"\b[a-z]\w* *[=:] *(\d)")
 """Matches up to the first digit of a value, as in `start=8`."""
 _FILE_OR_URL: Final = re.compile(r"://|\.[a-z]\w{2,3}\W?$")
@@ -40,7 +45,6 @@ _WORDS_IN_TIMES: Final = frozenset({
 _PREFIXES_OF_TIMES: Final = ("pt", "t", "f", "frame")
 _NUMPY_SCALAR: Final = re.compile(r"np\.(float|int)\d+")
 _MAX_TEXT_LENGTH: Final = 200
-_MIN_DATE_DIGITS: Final = 10
 
 
 class UnreadColumn(NamedTuple):
@@ -50,6 +54,13 @@ class UnreadColumn(NamedTuple):
     name: str
     words: ColumnName
     content: Content
+
+    @property
+    def may_start_length(self) -> bool:
+        """True if a length next to this column may complete a range."""
+        if self.content is Content.TIME:
+            return self.words.may_be_start
+        return self.content is Content.UNKNOWN and self.words.has(POSITIONS)
 
 
 class UnreadColumns:
@@ -72,6 +83,21 @@ class UnreadColumns:
             if name not in exempt and content is not Content.EXEMPT:
                 self.columns.append(UnreadColumn(position, name, words, content))
         self.times = [column for column in self.columns if column.content is Content.TIME]
+        counted = [(c, c.content in (Content.TIME, Content.UNKNOWN)) for c in self.columns]
+        self._counting_order = sorted(counted, key=lambda entry: not entry[1])
+
+    def has_enough_numbers(self, row: Sequence[Any]) -> bool:
+        """Return True if a row has two numbers, or one that no header explains. Keep this fast."""
+        missing = 2 if self.has_header else 1
+        for column, counts_plain_number in self._counting_order:
+            text = format_path(row[column.position])
+            if _PLAIN_NUMBER.fullmatch(text):
+                missing -= counts_plain_number
+            elif not _CLEARLY_NO_TIME.fullmatch(text) and (cell := _read_cell(column, text)):
+                missing -= len(cell.counted_numbers)
+            if missing <= 0:
+                return True
+        return False
 
 
 def _list_exempt_names(written: Mapping[str, str]) -> Iterator[str]:
@@ -86,15 +112,14 @@ def _list_exempt_names(written: Mapping[str, str]) -> Iterator[str]:
         yield "1"
 
 
-@dataclass(frozen=True)
-class NumberCell:
+class NumberCell(NamedTuple):
     """A cell with at least one number."""
 
     column: UnreadColumn
     text: str
     numbers: tuple[float, ...]
 
-    @cached_property
+    @property
     def value(self) -> float | None:
         """The cell's one time or length, or None if it has another form, such as a list."""
         if _ISO_DURATION.fullmatch(self.text):
@@ -105,6 +130,20 @@ class NumberCell:
     def is_length(self) -> bool:
         """True if the cell holds one length."""
         return self.column.content is Content.LENGTH and self.value is not None
+
+    @property
+    def counted_numbers(self) -> tuple[float, ...]:
+        """The numbers, unless the cell is a length. A time such as `0:00:00` is one number."""
+        if len(self.numbers) > 1 and self.column.content is Content.TIME and self.value is not None:
+            return self.numbers[-1:]
+        return () if self.is_length else self.numbers
+
+
+def _read_cell(column: UnreadColumn, text: str) -> NumberCell | None:
+    """Return a cell with its numbers, or None if it has none that count."""
+    if may_count(text, column.content) and (numbers := _list_numbers(text, column.words)):
+        return NumberCell(column, text, numbers)
+    return None
 
 
 @dataclass(frozen=True)
@@ -118,33 +157,23 @@ class RowNumbers:
     @cached_property
     def cells(self) -> list[NumberCell]:
         """The cells whose numbers are not exempt."""
-        found = []
-        for column in self.header.columns:
-            text = format_path(self.row[column.position])
-            if _may_count(text, column.content) and (numbers := _list_numbers(text, column.words)):
-                found.append(NumberCell(column, text, numbers))
-        return found
+        cells = (_read_cell(c, format_path(self.row[c.position])) for c in self.header.columns)
+        return [cell for cell in cells if cell]
 
     @cached_property
     def numbers(self) -> tuple[float, ...]:
-        """All numbers other than lengths. A time such as `0:00:00` is one number."""
-        found: list[float] = []
-        for cell in self.cells:
-            if cell.column.content is Content.TIME and cell.value is not None:
-                found += cell.numbers[-1:]
-            elif not cell.is_length:
-                found += cell.numbers
-        return (*found,)
+        """All numbers other than lengths."""
+        return tuple(number for cell in self.cells for number in cell.counted_numbers)
 
     @property
     def may_ask(self) -> bool:
         """True if the row asks, or does so for some videos."""
         return self.time is not None or self.has_enough_numbers or bool(self.lengths)
 
-    @property
+    @cached_property
     def has_enough_numbers(self) -> bool:
         """True if there are two numbers, or one that no header explains."""
-        return len(self.numbers) >= (2 if self.header.has_header else 1)
+        return self.header.has_enough_numbers(self.row)
 
     @cached_property
     def time(self) -> NumberCell | None:
@@ -157,10 +186,7 @@ class RowNumbers:
     @cached_property
     def lengths(self) -> list[NumberCell]:
         """The lengths that count unless they are the video's own."""
-        has_start = any(
-            cell.column.content is Content.TIME and cell.column.words.may_be_start
-            for cell in self.cells
-        )
+        has_start = any(cell.column.may_start_length for cell in self.cells)
         return [
             cell
             for cell in self.cells
@@ -173,6 +199,8 @@ class RowNumbers:
 @lru_cache(maxsize=256)  # a table that does not ask repeats a few values, such as 0
 def is_after_start(text: str, name: ColumnName) -> bool:
     """Return True if a cell has a number other than about 0, frame 1 or a placeholder of -1."""
+    if _CLEARLY_NO_TIME.fullmatch(text):
+        return False
     if text[:1].isdigit() and is_date(text, name.unit):  # a shortcut for millions of dates
         return name.has_time_word and is_time_on_day_zero(text)
     if not (numbers := _list_numbers(text, name)):
@@ -188,7 +216,7 @@ def _parse_signed_time(text: str, unit: str) -> float | None:
     return None
 
 
-def _may_count(text: str, content: Content) -> bool:
+def may_count(text: str, content: Content) -> bool:
     """Return False for prose in a text column, and for a single ID, score or label."""
     if content is Content.TEXT:
         return "{" in text[:2]
@@ -197,7 +225,7 @@ def _may_count(text: str, content: Content) -> bool:
 
 def _list_numbers(text: str, name: ColumnName) -> tuple[float, ...]:
     """List the numbers of a cell, except for those in keys, dates, paths and prose."""
-    if len(text) < _MIN_DATE_DIGITS and _NUMBER.fullmatch(text):
+    if _PLAIN_NUMBER.fullmatch(text):
         return (float(text),)
     parts = [text]
     if text.startswith(("[", "(", "{")):
@@ -205,10 +233,12 @@ def _list_numbers(text: str, name: ColumnName) -> tuple[float, ...]:
     found: list[float] = []
     for part in parts:
         plain = part[:_MAX_TEXT_LENGTH].lower()
+        if _FILE_OR_URL.search(plain):
+            continue
         if is_date(plain, name.unit) and not (name.has_time_word and is_time_on_day_zero(plain)):
             continue
         plain = _KEY.sub(r"\1", _NUMPY_SCALAR.sub("", plain))
-        if not _FILE_OR_URL.search(plain) and not _is_prose(plain):
+        if not _is_prose(plain):
             found += map(float, _NUMBER.findall(plain))
     return (*found,)
 

@@ -100,11 +100,14 @@ def _iter_candidates(row: RowNumbers) -> Iterator[_Candidate]:
     pairs = [(start, end) for start, end in product(starts, ends) if start != end]
     pairs.sort(key=lambda pair: pair[0].words.subject != pair[1].words.subject)
     yield from map(_Candidate, pairs)
-    several = [cell.column for cell in row.cells if len(cell.numbers) > 1]
+    commas = [cell for cell in row.cells if "," in cell.text and cell.value is not None]
+    decimals = commas if len(commas) > 1 else []  # `2,5` next to `7,5` is not a range
+    several = [cell.column for cell in row.cells if len(cell.numbers) > 1 and cell not in decimals]
     several.sort(key=lambda column: not column.words.has_time_word)
     yield from (_Candidate((column,)) for column in several)
     lengths = [cell.column for cell in row.cells if cell.is_length]
-    yield from (_Candidate(pair, has_length=True) for pair in product(starts, lengths))
+    positions = [column for column in singles if column.may_start_length]
+    yield from (_Candidate(pair, has_length=True) for pair in product(positions, lengths))
     if not pairs:
         unnamed = [column for column in singles if column.content is Content.UNKNOWN]
         order = permutations if len(unnamed) == 2 else combinations

@@ -13,15 +13,23 @@ A row asks in two cases:
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
-from itertools import chain, islice, starmap
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from enum import IntEnum, auto
+from itertools import islice, starmap, zip_longest
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from demo_t2v.data.pairing.cells import format_path
 from demo_t2v.data.pairing.finder import is_image
 from demo_t2v.data.pairing.pairs import UnreadCells
-from demo_t2v.data.pairing.row_numbers import NumberCell, RowNumbers, is_after_start
+from demo_t2v.data.pairing.row_numbers import (
+    NumberCell,
+    RowNumbers,
+    UnreadColumns,
+    is_after_start,
+    may_count,
+)
 from demo_t2v.data.pairing.time_question import make_question
 from demo_t2v.data.pairing.time_ranges import UNITS
 from demo_t2v.data.pairing.video_samples import (
@@ -38,13 +46,26 @@ from demo_t2v.data.video.sampling import RANGE_TOLERANCE
 
 _MAX_SHORT_SECONDS: Final = 5
 _ROWS_PER_VIDEO: Final = 4
-_HAS_TIME: Final = -1
-"""The group of the rows of case 1. Every other row's group is its number of empty cells."""
+
+
+class _Evidence(IntEnum):
+    """The strongest reason for which a row may ask."""
+
+    TIME = auto()
+    NUMBERS = auto()
+    LENGTH_AT_MOST = auto()
 
 
 def _hash_key(key: str) -> int:
     """Return a hash that is the same on every rank."""
     return zlib.crc32(key.encode("utf-8", "surrogatepass"))
+
+
+def _select_numeric_cells(row: UnreadCells) -> list[str]:
+    """Return the cells that may have numbers, to tell rows apart without parsing them."""
+    _, header, cells = row
+    texts = ((format_path(cells[column.position]), column.content) for column in header.columns)
+    return [text for text, content in texts if may_count(text, content)]
 
 
 class _RowSample:
@@ -53,12 +74,13 @@ class _RowSample:
     def __init__(self) -> None:
         self.rows: dict[str, list[UnreadCells]] = {}
         self.step = 1
-        """One in this many videos is kept, and if that is not 1, only its first rows."""
+        """One in this many videos is kept, and if that is not 1, only its first distinct rows."""
         self._count = 0
 
     def add(self, key: str, row: UnreadCells) -> None:
-        if key in self.rows:
-            if self.step > 1 and len(self.rows[key]) >= _ROWS_PER_VIDEO:
+        if kept := self.rows.get(key):
+            is_full = self.step > 1 and len(kept) >= _ROWS_PER_VIDEO
+            if is_full or _select_numeric_cells(row) == _select_numeric_cells(kept[-1]):
                 return
         elif _hash_key(key) % self.step or is_image(key):
             return
@@ -76,25 +98,21 @@ class _RowSample:
 
 
 class UnreadNumberCheck:
-    """Samples rows in one pass, and then parses only those and opens a few of their videos.
+    """Samples rows in one pass, and then opens a few of their videos.
 
-    Each group of rows is sampled separately, so that the few rows that have a time, or that fill
-    more cells than the others, are not lost among millions.
+    Each group of rows is sampled separately, so that the few rows that have a time, have enough
+    numbers, or fill more cells than the others, are not lost among millions.
     """
 
     def __init__(self) -> None:
-        self._groups: dict[int, _RowSample] = {}
+        self._groups: defaultdict[tuple[_Evidence, int], _RowSample] = defaultdict(_RowSample)
+        """The samples, by the rows' evidence and number of empty cells."""
 
     def add(self, key: str, row: UnreadCells) -> None:
         """Note a row of the video `key`. Keep this fast: tables can have 10 million rows."""
         _, header, cells = row
-        group = cells.count("") + cells.count(None)
-        for column in header.times:
-            if is_after_start(format_path(cells[column.position]), column.words):
-                group = _HAS_TIME
-        if (sample := self._groups.get(group)) is None:
-            sample = self._groups[group] = _RowSample()
-        sample.add(key, row)
+        empty = cells.count("") + cells.count(None)
+        self._groups[_find_evidence(header, cells), empty].add(key, row)
 
     def ask(self, folder: Path, measure: Measure, has_ranges: bool) -> None:
         """Raise TimeColumnsError if a row needs an answer. Other rows may have ranges."""
@@ -102,23 +120,38 @@ class UnreadNumberCheck:
         for _, sample in sorted(self._groups.items()):
             for key, rows in sample.rows.items():
                 videos.setdefault(key, []).extend(starmap(RowNumbers, rows))
-        keys = [*spread_keys([*videos])]
-        certain = [key for key in keys if _find_certain_row(videos[key])]
-        possible = (key for key in keys if any(row.may_ask for row in videos[key]))
-        has_files = False
-        for key, file in chain(
-            *(iter_existing_files(folder, each) for each in (certain, possible))
-        ):
-            has_files = True
-            if _is_clearly_short(file, videos[key]):
-                continue
-            if video := measure_video(key, file, measure):
-                _check_video(video, videos[key], has_ranges)
-        if has_files or all(sample.step == 1 for sample in self._groups.values()):
-            return
-        # The rows that were not sampled may have videos.
-        if row := next((row for row in chain(*videos.values()) if row.may_ask), None):
-            raise make_question(row, "The sampled videos are missing", None, has_ranges)
+        for evidence in _Evidence:
+            samples = [sample for (kind, _), sample in self._groups.items() if kind is evidence]
+            keys = _order_keys(samples, videos, evidence)
+            files = [*iter_existing_files(folder, keys)]
+            for key, file in files:
+                if _is_clearly_short(file, videos[key]):
+                    continue
+                if video := measure_video(key, file, measure):
+                    _check_video(video, videos[key], has_ranges)
+            # The rows that were not sampled may have videos.
+            is_partial = any(sample.step > 1 for sample in samples)
+            if is_partial and not files and evidence is not _Evidence.LENGTH_AT_MOST:
+                row = videos[keys[0]][0]
+                raise make_question(row, "The sampled videos are missing", None, has_ranges)
+
+
+def _find_evidence(header: UnreadColumns, cells: Sequence[Any]) -> _Evidence:
+    for column in header.times:
+        if is_after_start(format_path(cells[column.position]), column.words):
+            return _Evidence.TIME
+    return _Evidence.NUMBERS if header.has_enough_numbers(cells) else _Evidence.LENGTH_AT_MOST
+
+
+def _order_keys(
+    samples: Sequence[_RowSample], videos: Mapping[str, Sequence[RowNumbers]], evidence: _Evidence
+) -> list[str]:
+    """List the videos that may ask, from each sample in turn. Those that surely ask come first."""
+    turns = zip_longest(*(spread_keys([*sample.rows]) for sample in samples))
+    keys = dict.fromkeys(key for turn in turns for key in turn if key is not None)
+    if evidence is _Evidence.LENGTH_AT_MOST:
+        return [key for key in keys if any(row.lengths for row in videos[key])]
+    return sorted(keys, key=lambda key: _find_certain_row(videos[key]) is None)
 
 
 def _is_clearly_short(file: Path, rows: Sequence[RowNumbers]) -> bool:

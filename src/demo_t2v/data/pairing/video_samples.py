@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from fractions import Fraction
@@ -40,7 +41,7 @@ class VideoLength(NamedTuple):
 
 def spread_keys(keys: Sequence[str]) -> Iterator[str]:
     """Yield all keys, starting with as many evenly spaced ones as can be opened."""
-    step = -(-len(keys) // MAX_OPENED_VIDEOS)
+    step = math.ceil(len(keys) / MAX_OPENED_VIDEOS)
     return (key for offset in range(step) for key in keys[offset::step])
 
 

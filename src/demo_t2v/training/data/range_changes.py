@@ -119,8 +119,9 @@ def keeps_sampled_frames(
     dataset: object, source: VideoClips, is_recorded: Callable[[int], bool]
 ) -> bool:
     """Apply `AnsweredTable.keeps_frames` to a whole table, opening a sample of its videos."""
+    if (table := AnsweredTable.open(dataset, source)) is None:
+        return False
     rows = range(len(source))
     existing = [row for row in source.select_rows_to_check(rows) if not source.is_missing(row)]
     checked = existing[:: len(existing) // MAX_INSPECTED_VIDEOS + 1]
-    table = AnsweredTable.open(dataset, source)
-    return table is not None and table.keeps_frames(rows, is_recorded, checked)
+    return table.keeps_frames(rows, is_recorded, checked)

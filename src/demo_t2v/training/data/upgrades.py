@@ -245,6 +245,8 @@ class MisreadVideoFinder:
         rows = self._chunks.get_rows(number)
         ranges = source.compute_range_checksum(rows)
         label = "ntsc" if checks_gaps else f"{reader}-{READER_VERSION}-{ranges}"
+        if source.are_most_cut:  # rows of other chunks can change this, and with it the frames
+            label += "-cut"
         if (marker := self._folder / f".{number:05d}.checked-{label}").exists():
             return []
         if checks_gaps:
