@@ -80,5 +80,7 @@ def test_constant_rate_with_rounded_timestamps_keeps_its_range(tmp_path, contain
 
 def test_large_file_is_read_in_full_only_if_its_header_allows_a_variable_rate(video, monkeypatch):
     monkeypatch.setattr(frame_spans, "_MAX_INDEXED_BYTES", 0)
-    assert not frame_spans.has_constant_rate_header(video)
-    assert frame_spans.has_constant_rate_header(write_numbered(video.with_name("even.mp4"), 20))
+    assert frame_spans.FrameIndex.read_if_needed(video)
+    assert not frame_spans.FrameIndex.read_if_needed(
+        write_numbered(video.with_name("even.mp4"), 20)
+    )

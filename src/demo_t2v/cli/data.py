@@ -130,7 +130,7 @@ def shards(
     if unreadable:
         names = format_examples([*dict.fromkeys(unreadable)])
         typer.echo(
-            f"These corrupt videos were packed, and training will skip them: {names}", err=True
+            f"These corrupt videos were packed, but training cannot use them: {names}", err=True
         )
     typer.echo(format_count(written, source.row_noun), err=True)
     typer.echo(out)

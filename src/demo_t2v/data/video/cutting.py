@@ -102,7 +102,7 @@ class _PacketIndex:
         for grid in self.timing.list_grids():
             with suppress(VideoError):
                 offset, total, rate = time_range.locate_grid(*grid)
-                if (offset, total, rate) == (0, *grid):
+                if not offset and (total, rate) == grid:
                     return None
                 times = (offset + get_frame_time(index, rate) for index in (0, total - 1))
                 ticks += [self.first + int(time / self.time_base) for time in times]

@@ -41,7 +41,7 @@ def locate_on_grid(total: int, rate: Fraction, sampling: ClipSamplingConfig) -> 
     return FrameSpan(float(start), float(start + total / rate), first, first + total - 1)
 
 
-def has_constant_rate_header(file: Path) -> bool:
+def _has_constant_rate_header(file: Path) -> bool:
     """Return True if a large video's frame count, duration and rates all agree in its header."""
     if file.stat().st_size <= _MAX_INDEXED_BYTES:
         return False
@@ -76,6 +76,11 @@ class FrameIndex:
         timing = VideoTiming.measure(times, video.time_base, seconds, video.rate)
         ticks = sorted(time for time in times if time is not None)
         return cls(timing, ticks if len(ticks) == len(times) else [], video.first, video.time_base)
+
+    @classmethod
+    def read_if_needed(cls, file: Path) -> Self | None:
+        """Return None for a folder of frames, or a large video that has a constant frame rate."""
+        return None if file.is_dir() or _has_constant_rate_header(file) else cls.read(file)
 
     def locate(self, sampling: ClipSamplingConfig) -> FrameSpan:
         """Return the part that `sampling` reads. Raises VideoError if its range is empty."""

@@ -201,7 +201,8 @@ class ClipSamplingConfig:
         """
         if total < (1 if self.repeat_frames else self.frames):
             noun = "frame" if total == 1 else "frames"
-            raise VideoError(f"The video has {total} {noun}, but a clip needs {self.frames}.")
+            part = "time range" if self.time_range else "video"
+            raise VideoError(f"The {part} has {total} {noun}, but a clip needs {self.frames}.")
         step = self._compute_stride(total, rate)
         latest = int(total - 1 - (self.frames - 1) * step)
         if self.piece is not None and (pieces := self.count_segments(total, rate)) > 1:

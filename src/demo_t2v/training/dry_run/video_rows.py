@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 
 from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.messages import inform, warn_once
@@ -66,7 +66,7 @@ def _open_all_videos(videos: VideoClips) -> list[ListedRow]:
 
 def _describe_rows(videos: VideoClips, indices: Sequence[int]) -> Iterator[tuple[int, ListedRow]]:
     """Describe the opened rows of one video."""
-    frame_index: FrameIndex | None = None
+    read_index = cache(FrameIndex.read_if_needed)
     for index in indices:
         check = videos.checks[index]
         status = classify_row(check, is_held_out=False)
@@ -77,9 +77,7 @@ def _describe_rows(videos: VideoClips, indices: Sequence[int]) -> Iterator[tuple
         elif check.file and row.is_usable:
             try:
                 sampling = videos.get_row_sampling(index)
-                if frame_index is None and not (file := videos.get_video(index)[1]).is_dir():
-                    frame_index = FrameIndex.read(file)
-                if frame_index:
+                if frame_index := read_index(videos.get_video(index)[1]):
                     row.span = frame_index.locate(sampling)
                 else:
                     row.span = locate_on_grid(check.file.frames, check.file.rate, sampling)
@@ -93,10 +91,12 @@ def _describe_rows(videos: VideoClips, indices: Sequence[int]) -> Iterator[tuple
 def _explain_range(time_range: TimeRange | None, is_cut: bool) -> str:
     if time_range is None:
         return "The whole video is used."
-    unit = "frames" if time_range.in_frames else "s"
-    given = f"from {time_range.start:.10g} to {time_range.end:.10g} {unit}"
-    if math.isinf(time_range.end):
-        given = f"from {time_range.start:.10g} {unit} to the end"
+    start, end = (f"{bound:.10g}" for bound in time_range[:2])
+    is_open = math.isinf(time_range.end)
+    if time_range.in_frames:
+        given = f"from frame {start} to {'the end' if is_open else end}"
+    else:
+        given = f"from {start} s to the end" if is_open else f"from {start} to {end} s"
     if is_cut:
         return f"The whole video is used, because it is already cut to its range {given}."
     return f"The range is {given}."
