@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -47,6 +48,14 @@ _NUMPY_SCALAR: Final = re.compile(r"np\.(float|int)\d+")
 _MAX_TEXT_LENGTH: Final = 200
 
 
+class Evidence(IntEnum):
+    """The strongest reason for which a row may ask."""
+
+    TIME = auto()
+    NUMBERS = auto()
+    LENGTH_AT_MOST = auto()
+
+
 class UnreadColumn(NamedTuple):
     """A column that is neither exempt nor used for the path."""
 
@@ -73,8 +82,9 @@ class UnreadColumns:
     """
 
     def __init__(self, written: Mapping[str, str], path: Sequence[str], caption: int) -> None:
-        self.has_header = not any(map(_NUMBER.fullmatch, written.values()))
-        """False also if the first row passed for a header, because its video is missing."""
+        has_header = not any(map(_NUMBER.fullmatch, written.values()))
+        self.min_numbers = 2 if has_header else 1
+        """The numbers that a row needs to ask. A first row may have passed for a header."""
         exempt = {*path, *_list_exempt_names(written)}
         self.columns: list[UnreadColumn] = []
         for position, (name, text) in enumerate(written.items()):
@@ -83,21 +93,29 @@ class UnreadColumns:
             if name not in exempt and content is not Content.EXEMPT:
                 self.columns.append(UnreadColumn(position, name, words, content))
         self.times = [column for column in self.columns if column.content is Content.TIME]
-        counted = [(c, c.content in (Content.TIME, Content.UNKNOWN)) for c in self.columns]
-        self._counting_order = sorted(counted, key=lambda entry: not entry[1])
+        others = [column for column in self.columns if column not in self.times]
+        others.sort(key=lambda column: column.content is not Content.UNKNOWN)
+        self._others = [(column, column.content is Content.UNKNOWN) for column in others]
+        """The remaining columns, starting with those in which a plain number counts."""
 
-    def has_enough_numbers(self, row: Sequence[Any]) -> bool:
-        """Return True if a row has two numbers, or one that no header explains. Keep this fast."""
-        missing = 2 if self.has_header else 1
-        for column, counts_plain_number in self._counting_order:
+    def find_evidence(self, row: Sequence[Any]) -> Evidence:
+        """Classify a row as `RowNumbers` would, but fast enough for millions of rows."""
+        count = 0
+        for column in self.times:
+            text = format_path(row[column.position])
+            if not _CLEARLY_NO_TIME.fullmatch(text):
+                if is_after_start(text, column.words):
+                    return Evidence.TIME
+                count += _count_numbers(column, text)
+        for column, counts_plain_number in self._others:
+            if count >= self.min_numbers:
+                break
             text = format_path(row[column.position])
             if _PLAIN_NUMBER.fullmatch(text):
-                missing -= counts_plain_number
-            elif not _CLEARLY_NO_TIME.fullmatch(text) and (cell := _read_cell(column, text)):
-                missing -= len(cell.counted_numbers)
-            if missing <= 0:
-                return True
-        return False
+                count += counts_plain_number
+            elif may_count(text, column.content) and not _CLEARLY_NO_TIME.fullmatch(text):
+                count += _count_numbers(column, text)
+        return Evidence.NUMBERS if count >= self.min_numbers else Evidence.LENGTH_AT_MOST
 
 
 def _list_exempt_names(written: Mapping[str, str]) -> Iterator[str]:
@@ -146,6 +164,12 @@ def _read_cell(column: UnreadColumn, text: str) -> NumberCell | None:
     return None
 
 
+@lru_cache(maxsize=256)
+def _count_numbers(column: UnreadColumn, text: str) -> int:
+    cell = _read_cell(column, text)
+    return len(cell.counted_numbers) if cell else 0
+
+
 @dataclass(frozen=True)
 class RowNumbers:
     """The cells with numbers in a row that has no time range."""
@@ -173,7 +197,7 @@ class RowNumbers:
     @cached_property
     def has_enough_numbers(self) -> bool:
         """True if there are two numbers, or one that no header explains."""
-        return self.header.has_enough_numbers(self.row)
+        return len(self.numbers) >= self.header.min_numbers
 
     @cached_property
     def time(self) -> NumberCell | None:
@@ -199,8 +223,6 @@ class RowNumbers:
 @lru_cache(maxsize=256)  # a table that does not ask repeats a few values, such as 0
 def is_after_start(text: str, name: ColumnName) -> bool:
     """Return True if a cell has a number other than about 0, frame 1 or a placeholder of -1."""
-    if _CLEARLY_NO_TIME.fullmatch(text):
-        return False
     if text[:1].isdigit() and is_date(text, name.unit):  # a shortcut for millions of dates
         return name.has_time_word and is_time_on_day_zero(text)
     if not (numbers := _list_numbers(text, name)):

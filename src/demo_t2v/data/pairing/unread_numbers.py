@@ -15,19 +15,17 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from enum import IntEnum, auto
 from itertools import islice, starmap, zip_longest
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from demo_t2v.data.pairing.cells import format_path
 from demo_t2v.data.pairing.finder import is_image
 from demo_t2v.data.pairing.pairs import UnreadCells
 from demo_t2v.data.pairing.row_numbers import (
+    Evidence,
     NumberCell,
     RowNumbers,
-    UnreadColumns,
-    is_after_start,
     may_count,
 )
 from demo_t2v.data.pairing.time_question import make_question
@@ -46,14 +44,6 @@ from demo_t2v.data.video.sampling import RANGE_TOLERANCE
 
 _MAX_SHORT_SECONDS: Final = 5
 _ROWS_PER_VIDEO: Final = 4
-
-
-class _Evidence(IntEnum):
-    """The strongest reason for which a row may ask."""
-
-    TIME = auto()
-    NUMBERS = auto()
-    LENGTH_AT_MOST = auto()
 
 
 def _hash_key(key: str) -> int:
@@ -105,14 +95,14 @@ class UnreadNumberCheck:
     """
 
     def __init__(self) -> None:
-        self._groups: defaultdict[tuple[_Evidence, int], _RowSample] = defaultdict(_RowSample)
+        self._groups: defaultdict[tuple[Evidence, int], _RowSample] = defaultdict(_RowSample)
         """The samples, by the rows' evidence and number of empty cells."""
 
     def add(self, key: str, row: UnreadCells) -> None:
         """Note a row of the video `key`. Keep this fast: tables can have 10 million rows."""
         _, header, cells = row
         empty = cells.count("") + cells.count(None)
-        self._groups[_find_evidence(header, cells), empty].add(key, row)
+        self._groups[header.find_evidence(cells), empty].add(key, row)
 
     def ask(self, folder: Path, measure: Measure, has_ranges: bool) -> None:
         """Raise TimeColumnsError if a row needs an answer. Other rows may have ranges."""
@@ -120,7 +110,7 @@ class UnreadNumberCheck:
         for _, sample in sorted(self._groups.items()):
             for key, rows in sample.rows.items():
                 videos.setdefault(key, []).extend(starmap(RowNumbers, rows))
-        for evidence in _Evidence:
+        for evidence in Evidence:
             samples = [sample for (kind, _), sample in self._groups.items() if kind is evidence]
             keys = _order_keys(samples, videos, evidence)
             files = [*iter_existing_files(folder, keys)]
@@ -131,25 +121,18 @@ class UnreadNumberCheck:
                     _check_video(video, videos[key], has_ranges)
             # The rows that were not sampled may have videos.
             is_partial = any(sample.step > 1 for sample in samples)
-            if is_partial and not files and evidence is not _Evidence.LENGTH_AT_MOST:
+            if is_partial and not files and evidence is not Evidence.LENGTH_AT_MOST:
                 row = videos[keys[0]][0]
                 raise make_question(row, "The sampled videos are missing", None, has_ranges)
 
 
-def _find_evidence(header: UnreadColumns, cells: Sequence[Any]) -> _Evidence:
-    for column in header.times:
-        if is_after_start(format_path(cells[column.position]), column.words):
-            return _Evidence.TIME
-    return _Evidence.NUMBERS if header.has_enough_numbers(cells) else _Evidence.LENGTH_AT_MOST
-
-
 def _order_keys(
-    samples: Sequence[_RowSample], videos: Mapping[str, Sequence[RowNumbers]], evidence: _Evidence
+    samples: Sequence[_RowSample], videos: Mapping[str, Sequence[RowNumbers]], evidence: Evidence
 ) -> list[str]:
     """List the videos that may ask, from each sample in turn. Those that surely ask come first."""
     turns = zip_longest(*(spread_keys([*sample.rows]) for sample in samples))
     keys = dict.fromkeys(key for turn in turns for key in turn if key is not None)
-    if evidence is _Evidence.LENGTH_AT_MOST:
+    if evidence is Evidence.LENGTH_AT_MOST:
         return [key for key in keys if any(row.lengths for row in videos[key])]
     return sorted(keys, key=lambda key: _find_certain_row(videos[key]) is None)
 
