@@ -116,17 +116,22 @@ def convolve_before_bias(conv: Any, x: Tensor) -> tuple[Tensor, Tensor | None]:
     if not _is_plain_conv(conv):
         has_own = get_active_kernels() and hasattr(conv, "convolve_before_bias")  # with a LoRA
         return conv.convolve_before_bias(x) if has_own else (conv(x), None)
-    weight = reorder_weight(conv.weight)
-    y = F.conv2d(x, weight, None, conv.stride[:2], conv.padding[:2], conv.dilation[:2], conv.groups)
-    return y, conv.bias
+    return _convolve_channels_last(conv, x, None), conv.bias
 
 
 def convolve(conv: Any, x: Tensor) -> Tensor:
     """Apply `conv` to x (N, C, H, W), including its bias. See `convolve_before_bias`."""
-    if _is_plain_conv(conv) and (conv.kernel_size, conv.stride, conv.padding, conv.groups) == _1X1:
+    if not _is_plain_conv(conv):
+        y, bias = convolve_before_bias(conv, x)
+        return y if bias is None else y + bias.to(y.dtype)[:, None, None]
+    if (conv.kernel_size, conv.stride, conv.padding, conv.groups) == _1X1:
         return F.linear(x.movedim(1, -1), conv.weight.flatten(1), conv.bias).movedim(-1, 1)
-    y, bias = convolve_before_bias(conv, x)
-    return y if bias is None else y + bias.to(y.dtype)[:, None, None]
+    return _convolve_channels_last(conv, x, conv.bias)
+
+
+def _convolve_channels_last(conv: Any, x: Tensor, bias: Tensor | None) -> Tensor:
+    geometry = conv.stride[:2], conv.padding[:2], conv.dilation[:2], conv.groups
+    return F.conv2d(x, reorder_weight(conv.weight), bias, *geometry)
 
 
 def _is_plain_conv(conv: Any) -> bool:
