@@ -48,7 +48,8 @@ def write(tmp_path):
 
 def read_pairs(file):
     options = PairingOptions()
-    return [*pair_with_table(file.name, read_records(file, options), None, options).pairs]
+    pairs = pair_with_table(file.name, read_records(file, options), None, options).pairs
+    return [pair._replace(unread=None) for pair in pairs]  # which names the file
 
 
 def sample_table(rng, required, optional):

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
 from demo_t2v.core.extras import has_version
-from demo_t2v.core.library_patches import load_exclusively
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.loaders.weight_variants import (
     find_sole_variant,
@@ -56,6 +55,8 @@ def load_component(kind: Any, folder: Path, **options: Any) -> Any:
     Raises:
         ModelError: If the folder cannot be loaded or a weight is missing.
     """
+    from demo_t2v.core.library_patches import load_exclusively  # imports torch
+
     folder = get_weights_folder(folder)
     variant = find_sole_variant([group_weights(folder.glob("*"))])
     for file in list_variant_weight_files(folder, variant):
