@@ -328,8 +328,10 @@ def test_clips_run_follows_its_captions_and_survives_a_deleted_config(flat_folde
     add_clip("a", "a dog runs", gray=99)
     first = f"{CLIPS} --model {flat_folder.as_posix()} num_frames=2 tensorboard=off --steps 1"
     lines = train(f"{first} lr=0.01").splitlines()
-    pairing, summary = caplog.messages  # both only describe the clips
-    assert ("a dog runs" in pairing, "1 video" in summary) == (True, True)
+    rows, pairing, sizes = caplog.messages  # these only describe the clips
+    assert "a dog runs" in pairing
+    assert "1 row of 1 video: 1 trained" in rows
+    assert "1 video" in sizes
     assert len(lines) == len({*lines})
     assert not re.search(r"\b0\.0%", "\n".join(lines))
     old = LORA.read_bytes()
